@@ -26,17 +26,18 @@ const PERIOD: Duration = Duration::from_millis(500);
 /// The state of the node's connection to the keeper.
 pub struct KeeperClient {
     pub run_directory: PathBuf,
-    /// What the keeper is told.
+    /// The heartbeat to send to the keeper.
     pub word: watch::Receiver<NodeHeartbeat>,
-    /// Whether a watchdog stands behind it.
+    /// Whether a watchdog enforces the keeper's fences.
     pub is_strong: watch::Sender<bool>,
-    /// Leases that are late or gone, by the name of their datastore.
+    /// Leases that are slow or gone, by datastore name.
     pub late: watch::Sender<BTreeMap<String, LeaseState>>,
     pub agent: Mailbox<ListRuns>,
     pub metrics: NodeMetrics,
 }
 
-/// Beats for as long as the node runs; a keeper that is not there is looked for again and again.
+/// Sends heartbeats to the keeper for the node's lifetime, and keeps reconnecting while the keeper
+/// is unreachable.
 pub async fn run_keeper_client(attendant: KeeperClient) {
     let mut clock = tokio::time::interval(PERIOD);
     clock.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
@@ -77,7 +78,8 @@ impl KeeperClient {
                     KeeperStatus { judgement, ..KeeperStatus::default() }
                 }
             };
-            // Not before it answers: one of an earlier release says hello, and then hangs up.
+            // Count as connected only after a reply: a keeper of an older release completes the
+            // handshake and then disconnects.
             if self.metrics.keeper_connected.get() == 0 {
                 tracing::info!("connected to the keeper");
                 self.metrics.keeper_connected.set(1);
@@ -130,7 +132,7 @@ impl KeeperClient {
                 let grace_seconds = stop.grace_seconds;
                 tracing::warn!(%container, %epoch, grace_seconds, "stopping a fenced run");
             }
-            // The last second is for its guest to put the disks to rest.
+            // Reserve the last second for the guest to flush its disks.
             match stop.grace_seconds.checked_sub(1) {
                 None => run.kill(),
                 Some(seconds) if is_news => {

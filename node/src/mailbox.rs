@@ -7,7 +7,7 @@ use actix::dev::ToEnvelope;
 use actix::{Actor, Addr, Handler, Message, Recipient};
 use berth_metrics::IntGauge;
 
-/// A message that counts as waiting until it is taken or its mailbox is gone.
+/// A message that counts as queued until it is taken or its mailbox is dropped.
 pub struct Posted<M> {
     message: M,
     waiting: QueuedGuard,
@@ -36,7 +36,7 @@ impl<M> Posted<M> {
     }
 }
 
-/// The way into the mailbox of one actor, for one kind of message.
+/// A handle for sending messages of one type to an actor.
 pub struct Mailbox<M>
 where
     M: Message + Send + 'static,
@@ -74,7 +74,8 @@ where
         self.recipient.try_send(self.posted(message)).is_ok()
     }
 
-    /// Waits for room and for the answer; `None` if the actor is gone.
+    /// Waits for mailbox capacity, sends the message and waits for the reply. Returns `None` if the
+    /// actor has stopped.
     pub async fn ask(&self, message: M) -> Option<M::Result> {
         self.recipient.send(self.posted(message)).await.ok()
     }

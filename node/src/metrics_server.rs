@@ -12,10 +12,10 @@ use berth_wire::tls::Tls;
 use std::io;
 use std::net::SocketAddr;
 
-/// Requests served at once.
+/// Maximum number of concurrent connections.
 const CONNECTIONS: usize = 64;
 
-/// Why metrics are not served.
+/// An error from starting the metrics server.
 #[derive(Debug, thiserror::Error)]
 pub enum MetricsServerError {
     #[error(
@@ -31,7 +31,7 @@ pub enum MetricsServerError {
     },
 }
 
-/// A server that runs once it is awaited or spawned; its handle stops it.
+/// Binds the metrics server, which runs once it is awaited or spawned. Stop it through its handle.
 pub fn serve(
     listen: SocketAddr,
     tls: Option<&Tls>,
@@ -44,7 +44,8 @@ pub fn serve(
             .route("/metrics", get().to(metrics))
             .route("/healthz", get().to(healthz))
     })
-    // Each request shows its certificate anew, for it may have been revoked.
+    // Force a new TLS handshake for each request, because the client certificate may have been
+    // revoked.
     .keep_alive(KeepAlive::Disabled)
     .workers(1)
     .max_connections(CONNECTIONS)
@@ -65,7 +66,8 @@ pub fn serve(
     Ok((server.run(), address))
 }
 
-/// actix-web sets the protocols of HTTP in a configuration of its own.
+/// Clones the TLS configuration, because actix-web needs an owned value in which to set the ALPN
+/// protocols.
 fn rustls_config<C: Clone>(shared: &std::sync::Arc<C>) -> C {
     shared.as_ref().clone()
 }
@@ -82,7 +84,7 @@ async fn metrics(registry: Data<Registry>) -> HttpResponse {
     }
 }
 
-/// The node answers: that is all it says. Whether it has a session is a metric.
+/// Reports only that the node is alive. A metric shows whether the node has a session.
 async fn healthz() -> HttpResponse {
     HttpResponse::Ok().body("ok\n")
 }

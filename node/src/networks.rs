@@ -28,12 +28,13 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 
-/// A switch that lives takes a new state within milliseconds.
+/// Timeout for the switch to apply a new state. A healthy switch needs only milliseconds.
 const SWITCH_LIMIT: Duration = Duration::from_secs(2);
-/// Longer than the 10 s for which the switch queries an external DHCP server.
+/// Timeout for a DHCP lease. Longer than the 10 s for which the switch queries an external DHCP
+/// server.
 const LEASE_LIMIT: Duration = Duration::from_secs(12);
 
-/// Clones share it.
+/// A handle to this host's network state. Clones share the state.
 #[derive(Clone)]
 pub struct Networks(Arc<SharedNetworks>);
 
@@ -48,17 +49,19 @@ struct SharedNetworks {
 
 struct NetworksState {
     state: NetworkState,
-    /// What the operator closes, beside schedulers.
+    /// Addresses that the operator blocks, in addition to the schedulers' addresses.
     closed: BTreeSet<IpAddr>,
-    /// Words of machines that an earlier node left and that this one has said nothing of: the switch knows what
-    /// they are on. `None` once it has told.
+    /// NIC socket IDs of VMs from a previous node process that this process has not yet plugged or
+    /// unplugged. Only the switch knows their networks. `None` once the switch has reported its
+    /// state.
     left: Option<BTreeSet<String>>,
-    /// A leader has told who is where.
+    /// Whether a leader has sent the network directory.
     told: bool,
 }
 
 impl Networks {
-    /// Of the host with this run directory. Blocks while it removes what machines left that are gone.
+    /// Creates the network state of the host with this run directory. Blocks while it removes the
+    /// NIC sockets of VMs that have been removed.
     pub fn open(run_directory: &Path, way_out: bool) -> Networks {
         let left = words(run_directory);
         nic_socket::sweep(&nic::cables(run_directory), &left);
@@ -77,7 +80,7 @@ impl Networks {
         }))
     }
 
-    /// Sees that the switch has it all, for as long as the node runs.
+    /// Keeps the switch in sync with the desired state for the node's lifetime.
     pub async fn attend(self, metrics: NodeMetrics) {
         let (wanted, seen) = (self.0.wanted.subscribe(), self.0.seen.clone());
         let (wish, wishes) = mpsc::unbounded_channel();
@@ -88,7 +91,7 @@ impl Networks {
         tokio::join!(self.begin(), attending);
     }
 
-    /// Goes on from what the switch has.
+    /// Waits for the switch's current state and adopts it as the starting point.
     async fn begin(&self) {
         let mut seen = self.0.seen.subscribe();
         let reached = seen.wait_for(|seen| seen.uses.is_some()).await;
@@ -96,35 +99,37 @@ impl Networks {
         self.change(|held| held.begin(&uses));
     }
 
-    /// Waits until it is known whether other hosts reach this one's switch, where there is one.
+    /// If this host has a switch, waits until it is known whether other hosts can reach that
+    /// switch.
     pub async fn introduced(&self) {
         if switch::socket(&self.0.run_directory).exists() {
             let mut seen = self.0.seen.subscribe();
             let reached = seen.wait_for(|seen| seen.uses.is_some());
-            // Then the cell hears of it later.
+            // On timeout, the switch's address is reported to the cell later.
             let _ = tokio::time::timeout(SWITCH_LIMIT, reached).await;
         }
     }
 
-    /// Where switches of other hosts reach this one's; `None` while this node does not.
+    /// Returns the address at which other hosts' switches reach this host's switch. `None` while
+    /// the node is not connected to the switch.
     pub fn address(&self) -> Option<SwitchAddress> {
         self.0.seen.borrow().address()
     }
 
-    /// What the switch says of itself; `None` while this node does not reach it.
+    /// Returns the switch's self-description. `None` while the node is not connected to the switch.
     pub fn introduction(&self) -> Option<SwitchInfo> {
         self.0.seen.borrow().introduction.clone()
     }
 
-    /// Ports at which this node listens.
+    /// Returns the ports on which this node listens.
     pub fn reserved(&self) -> BTreeSet<u16> {
         self.held().state.own_ports.clone()
     }
 
-    /// Waits until that is somewhere else than `known`.
+    /// Waits until the switch has an address that differs from `known`.
     pub async fn moved(&self, known: Option<SwitchAddress>) {
         let mut seen = self.0.seen.subscribe();
-        // Its sender is held here.
+        // Cannot fail, because `self` owns the sender.
         let _ = seen.wait_for(|seen| seen.address().is_some() && seen.address() != known).await;
     }
 
@@ -137,7 +142,7 @@ impl Networks {
         tokio::time::timeout(LEASE_LIMIT, leased).await.ok()?.ok()
     }
 
-    /// What a leader says.
+    /// Applies a network directory update from the leader.
     pub fn learn(&self, update: DirectoryUpdate) {
         self.change(|held| {
             held.told = true;
@@ -145,13 +150,13 @@ impl Networks {
         });
     }
 
-    /// Guests do not reach the cell's schedulers.
+    /// Blocks guest traffic to the cell's schedulers.
     pub fn close(&self, schedulers: &BTreeMap<u64, SocketAddr>) {
         let schedulers = schedulers.values().map(SocketAddr::ip);
         self.change(|held| held.state.closed = schedulers.chain(held.closed.clone()).collect());
     }
 
-    /// Nor what the operator closes.
+    /// Blocks guest traffic to the destinations that the operator configured.
     pub fn close_off(&self, closed: &BlockedDestinations) {
         let BlockedDestinations { addresses, subnets } = closed.clone();
         self.change(|held| {
@@ -161,12 +166,12 @@ impl Networks {
         });
     }
 
-    /// No container gets these ports of the host: its node listens there.
+    /// Reserves the host ports on which the node listens, so that no container can publish them.
     pub fn reserve(&self, ports: BTreeSet<u16>) {
         self.change(|held| held.state.own_ports = ports);
     }
 
-    /// A machine is on other networks than before.
+    /// Adds a VM's NIC socket, or replaces its configuration when the VM's networks change.
     pub fn plug(&self, word: &str, cable: NicSocketSpec) {
         self.change(|held| {
             held.forget(word);
@@ -185,7 +190,7 @@ impl Networks {
         tokio::time::timeout(SWITCH_LIMIT, served).await.is_ok_and(|served| served.is_ok())
     }
 
-    /// The machine of this run directory is gone, if it ever was.
+    /// Removes the NIC socket of the VM with this run directory, if it has a socket.
     pub fn unplug(&self, run_directory: &Path) {
         let Some(word) = nic_socket::socket_id_in(run_directory) else { return };
         self.change(|held| {
@@ -195,7 +200,7 @@ impl Networks {
         nic_socket::discard(&nic::cables(&self.0.run_directory), &word);
     }
 
-    /// Who is where, as this node knows it.
+    /// Returns this node's copy of the network directory.
     #[cfg(test)]
     pub fn directory(&self) -> berth_model::network::Directory {
         self.held().state.directory.clone()
@@ -233,7 +238,7 @@ impl NetworksState {
         }
     }
 
-    /// From now on this node knows better than the switch.
+    /// Stops restoring this socket from the switch's state, because the node has newer information.
     fn forget(&mut self, word: &str) {
         if let Some(left) = &mut self.left {
             left.remove(word);
@@ -241,7 +246,7 @@ impl NetworksState {
     }
 }
 
-/// Of all machines that have a directory `<run>/<container>/<epoch>`.
+/// Returns the NIC socket IDs of all VMs that have a directory `<run>/<container>/<epoch>`.
 fn words(run_directory: &Path) -> BTreeSet<String> {
     let below = |path: PathBuf| fs::read_dir(path).into_iter().flatten().flatten();
     let runs = below(run_directory.to_owned()).flat_map(|container| below(container.path()));
@@ -280,7 +285,7 @@ mod tests {
         (HostPort { protocol: Protocol::Tcp, port: number, address }, target)
     }
 
-    /// What a switch has of an earlier node, whose first machine runs on.
+    /// Returns a switch state left by a previous node process, with one VM that is still running.
     fn before(run_directory: &Path) -> Arc<NetworkState> {
         let run = run_directory.join("container/1");
         fs::create_dir_all(&run).unwrap();

@@ -26,14 +26,14 @@ use std::sync::Arc;
 use tempfile::TempDir;
 use tokio::sync::{mpsc, watch};
 
-/// What outlives a node process.
+/// The parts of a test host that outlive a node process.
 pub struct Machine {
     pub directory: TempDir,
     pub datastore: Arc<Datastore>,
     pub hypervisor: Arc<Simulated>,
 }
 
-/// One node process on it, as far as its agent goes.
+/// One node process on a test host, reduced to its agent.
 pub struct Stage {
     pub agent: Addr<Agent>,
     pub changes: watch::Receiver<u64>,
@@ -46,7 +46,7 @@ pub struct Stage {
     generation: u64,
 }
 
-/// Plays the session: hands on what it is to report.
+/// A fake session that forwards reported facts to the test.
 struct Listener(mpsc::UnboundedSender<Fact>);
 
 impl Actor for Listener {
@@ -57,7 +57,7 @@ impl Handler<Posted<Report>> for Listener {
     type Result = ();
     fn handle(&mut self, posted: Posted<Report>, _: &mut Self::Context) {
         for fact in posted.take().0 {
-            // The test may have seen enough.
+            // The test may already have dropped the receiver.
             let _ = self.0.send(fact);
         }
     }
@@ -74,7 +74,7 @@ impl Machine {
         Machine { directory, datastore, hypervisor: Arc::new(Simulated::default()) }
     }
 
-    /// Two hosts that reach one datastore.
+    /// Creates two hosts that share one datastore.
     pub fn two() -> (Machine, Machine) {
         let one = Machine::new();
         let (datastore, hypervisor) = (one.datastore.clone(), one.hypervisor.clone());
@@ -86,7 +86,8 @@ impl Machine {
         self.directory.path().join("run")
     }
 
-    /// A volume in the folder `main`, as a start under this epoch of it writes it. Nothing is made.
+    /// Describes a volume in the folder `main`, attached for writing at the given volume epoch.
+    /// Creates no files.
     pub fn volume(&self, number: u8, epoch: u64) -> VolumeDisk {
         let (id, folder) = (VolumeId::from_bytes([number; 16]), "main".to_owned());
         let directory = self.datastore.volume(&folder, id);
@@ -152,7 +153,7 @@ impl Machine {
 }
 
 impl Stage {
-    /// Gives the agent an assignment.
+    /// Sends the agent an assignment.
     pub async fn obey(&mut self, first: bool, orders: &[(ContainerId, u64, Want)]) {
         self.generation += 1;
         let order = |(container, epoch, want): &(ContainerId, u64, Want)| {
@@ -189,7 +190,7 @@ impl Stage {
         }
     }
 
-    /// The next fact that is reported.
+    /// Waits for the next reported fact.
     pub async fn fact(&mut self) -> Fact {
         tokio::time::timeout(DEADLINE, self.facts.recv()).await.expect("a fact comes").unwrap()
     }
@@ -207,7 +208,7 @@ impl Stage {
     }
 }
 
-/// As `ContainerSpec::volumes` has it.
+/// Formats a volume mount as an entry of `ContainerSpec::volumes`.
 pub fn mount(disk: &VolumeDisk) -> String {
     let volume = &disk.volume;
     let mount = VolumeMount {
@@ -223,7 +224,7 @@ pub fn mount(disk: &VolumeDisk) -> String {
     Mount::Volume(mount).text()
 }
 
-/// The header of a disk that stands by itself, or over another.
+/// Writes a qcow2 header for `disk`. A nonzero `backing_file_offset` marks the disk as an overlay.
 pub fn write_disk(disk: &VolumeDisk, size: Bytes, below: u8) {
     let mut header = [0; 80];
     header[..8].copy_from_slice(b"QFI\xfb\0\0\0\x03");

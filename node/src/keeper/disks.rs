@@ -20,22 +20,24 @@ use std::path::{Path, PathBuf};
 
 const EXACTLY_ONE: &str = "exactly-one";
 
-/// The run is about to get an address of its own, which its settings do not say.
+/// Marks the run as exactly-one. Call this before the run gets its own address, which its settings
+/// do not record.
 pub fn guard_from_now_on(run_directory: &Path) -> io::Result<()> {
     fs::write(run_directory.join(EXACTLY_ONE), "")
 }
 
-/// Whether that was said, or may have been.
+/// Returns whether the run was marked exactly-one after it started. An I/O error counts as marked.
 pub(super) fn is_guarded(run_directory: &Path) -> bool {
     run_directory.join(EXACTLY_ONE).try_exists().unwrap_or(true)
 }
 
-/// A path on the datastore of each.
+/// Returns, for each disk of the run, a path on that disk's datastore.
 pub(super) fn of(settings: &VmSettings, run_directory: &Path) -> io::Result<Vec<PathBuf>> {
     let mut paths = vec![settings.directory.clone()];
     for volume in &settings.volumes {
         let (copy, disk) = links(run_directory, &volume.volume.id.serial());
-        // In this order, for the one becomes the other.
+        // Read the `copy` link first: it is renamed to the `disk` link, so the opposite order could
+        // miss both.
         paths.extend(found(fs::read_link(copy))?);
         paths.push(found(fs::read_link(disk))?.unwrap_or_else(|| volume.directory.clone()));
     }

@@ -22,28 +22,29 @@ use std::path::{Path, PathBuf};
 
 const FORMAT: Format = Format(0x4e05);
 const VERSION: u16 = 1;
-/// In bytes.
+/// Maximum size of an encoded fence, in bytes.
 const FENCE_MAX: usize = 16 << 20;
-/// Names of files in the making begin so.
+/// Name prefix of temporary files that are still being written.
 const DRAFT: &str = ".draft-";
 
-/// Where those of one host lie on a datastore.
+/// Returns the directory that holds a host's fences on a datastore.
 pub fn directory(datastore: &Path, host: HostId) -> PathBuf {
     datastore.join("leases").join(format!("{host}.fences"))
 }
 
-/// Where the keeper's copies lie, in a directory for each datastore.
+/// Returns the directory of the keeper's local fence copies, with one subdirectory per datastore.
 pub(super) fn copies(run_directory: &Path) -> PathBuf {
     run_directory.join("fences")
 }
 
-/// Of several who write one fence the first counts; it has to name all that the others would.
+/// Writes a fence. If several witnesses write the same fence, the first write wins. A later write
+/// fails unless the stored fence lists all its runs.
 pub fn write(directory: &Path, fence: &Fence) -> io::Result<()> {
     unless(ErrorKind::AlreadyExists, fs::create_dir(directory))?;
     let path = directory.join(fence.number.to_string());
     let draft = directory.join(format!("{DRAFT}{}", berth_node_base::randomness::word()));
     let linked = write_durably(&draft, &seal(fence)).and_then(|()| fs::hard_link(&draft, &path));
-    // The keeper deletes one that is left.
+    // If this fails, the keeper deletes the leftover temporary file.
     let _ = fs::remove_file(&draft);
     unless(ErrorKind::AlreadyExists, linked)?;
     sync_directory(directory)?;
@@ -57,7 +58,7 @@ pub fn write(directory: &Path, fence: &Fence) -> io::Result<()> {
     Err(io::Error::other(format!("{} already exists and lists other runs", path.display())))
 }
 
-/// All in a directory; [`ErrorKind::NotFound`] if there is no such directory.
+/// Returns all fences in `directory`, or [`ErrorKind::NotFound`] if the directory does not exist.
 pub fn list(directory: &Path) -> io::Result<Vec<Fence>> {
     let mut fences = Vec::new();
     for entry in fs::read_dir(directory)? {
@@ -74,7 +75,8 @@ pub fn list(directory: &Path) -> io::Result<Vec<Fence>> {
     Ok(fences)
 }
 
-/// Deletes these, and what witnesses left half made; one that is at work tries again.
+/// Deletes the given fences and all temporary files. A witness that loses its temporary file in
+/// mid-write retries.
 pub(super) fn delete(directory: &Path, numbers: &[FenceNumber]) -> io::Result<()> {
     let names: Vec<String> = numbers.iter().map(FenceNumber::to_string).collect();
     for entry in fs::read_dir(directory)? {
@@ -87,7 +89,8 @@ pub(super) fn delete(directory: &Path, numbers: &[FenceNumber]) -> io::Result<()
     Ok(())
 }
 
-/// Makes a directory of this host hold these and no others; they need not outlast a boot.
+/// Makes a local directory contain exactly `fences`. The copies need not survive a reboot, so they
+/// are not synced.
 pub(super) fn copy(directory: &Path, fences: &[Fence]) -> io::Result<()> {
     if fences.is_empty() {
         return unless(ErrorKind::NotFound, fs::remove_dir_all(directory));

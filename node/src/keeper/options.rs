@@ -10,30 +10,31 @@ use std::path::PathBuf;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Options {
-    /// The same as the node's.
+    /// Must match the node's host ID.
     pub host_id: HostId,
-    /// The same as the node's: its runs lie there, and the socket between the two.
+    /// Must match the node's run directory, which holds the runs and the keeper's socket.
     pub run_directory: PathBuf,
-    /// A watchdog device, which resets the host where the keeper fails. None unless it is named.
+    /// Watchdog device that resets the host if the keeper fails. By default no watchdog is used.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub watchdog: Option<PathBuf>,
-    /// The same as the node's.
+    /// Must match the node's datastores.
     #[serde(default)]
     pub datastores: Vec<DatastoreOptions>,
     #[serde(default)]
     pub timers: Timers,
 }
 
-/// When what is late, in seconds.
+/// The keeper's timeouts, in seconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Timers {
-    /// Renewals of a lease are called slow after so long, 2 to 3,600.
+    /// Time without a successful renewal after which a lease is reported as slow. Range: 2 to
+    /// 3,600.
     pub slow_after: u32,
-    /// How long a lease lasts until the cell has said that: more than `slow_after`, up to 3,600; with a watchdog
-    /// at least 5.
+    /// Lease duration used until the cell sends its own value. Must be greater than `slow_after`
+    /// and at most 3,600, and at least 5 with a watchdog.
     pub gone_after: u32,
-    /// The node is called silent after so long, 2 to 3,600.
+    /// Time without a heartbeat after which the node is reported as silent. Range: 2 to 3,600.
     pub node_silent_after: u32,
 }
 
@@ -45,7 +46,7 @@ impl Default for Timers {
 }
 
 impl Options {
-    /// Checks everything that can be checked without looking at the machine.
+    /// Runs all checks that do not need to inspect the host.
     pub fn validate(&self) -> Result<(), OptionsError> {
         absolute("run_directory", &self.run_directory)?;
         for datastore in &self.datastores {

@@ -23,9 +23,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 pub(super) struct HypervisorProcess {
     pid: u32,
     handle: OwnedFd,
-    /// Its control group, if that has a freezer.
+    /// The process's cgroup, if the cgroup has a freezer.
     group: Option<PathBuf>,
-    /// By this keeper.
+    /// Whether this keeper has ordered the process frozen.
     is_held: AtomicBool,
     is_killed: AtomicBool,
 }
@@ -42,7 +42,8 @@ impl HypervisorProcess {
         Ok(Some(HypervisorProcess { pid, handle, group, is_held, is_killed }))
     }
 
-    /// Answers whether that is news, and how it went.
+    /// Applies `step` to the process. Returns whether the step differs from the recorded state, and
+    /// the result of applying it.
     pub fn take(&self, step: KeeperStep) -> (bool, io::Result<()>) {
         match step {
             KeeperStep::Freeze => {
@@ -60,22 +61,24 @@ impl HypervisorProcess {
         }
     }
 
-    /// With all of its threads, and so with its files and their locks.
+    /// Returns whether all threads of the process have exited, which also releases its files and
+    /// their locks.
     pub fn is_gone(&self) -> bool {
         let mut handle = [PollFd::new(&self.handle, PollFlags::IN)];
         let at_once = Timespec { tv_sec: 0, tv_nsec: 0 };
         poll(&mut handle, Some(&at_once)).is_ok_and(|ready| ready > 0)
     }
 
-    /// Whether this keeper froze it, and no thread can execute the guest or QEMU any more. A thread that waits for a
-    /// disk counts: it halts before it leaves the kernel. The write that it waits for is then no different from
-    /// dirty pages in the host's cache, and the disk's lock keeps both from a successor.
+    /// Returns whether this keeper froze the process and no thread can execute guest or QEMU code.
+    /// A thread blocked on disk I/O counts as frozen, because it stops before it leaves the kernel.
+    /// Its pending write is then equivalent to dirty pages in the host's cache, and the disk lock
+    /// protects a successor run from both.
     pub fn is_frozen(&self) -> bool {
         self.is_held.load(Ordering::Relaxed) && (self.group_is_frozen() || self.is_stopped())
     }
 
-    /// Not by `cgroup.events`. That waits for every disk, and on Linux 6.1 for a kernel thread of KVM that never
-    /// freezes.
+    /// Does not use `cgroup.events`, which waits for all pending disk I/O and, on Linux 6.1, for a
+    /// KVM kernel thread that never freezes.
     fn group_is_frozen(&self) -> bool {
         let Some(group) = &self.group else { return false };
         let read = |name| fs::read_to_string(group.join(name)).unwrap_or_default();
@@ -88,12 +91,14 @@ impl HypervisorProcess {
         self.states().is_some_and(|states| are_stopped(&states))
     }
 
-    /// One letter for each thread, as `ps` shows it; `None` if one cannot be read.
+    /// Returns one state letter per thread, as in `ps`, or `None` if a thread's state cannot be
+    /// read.
     fn states(&self) -> Option<String> {
         let threads = fs::read_dir(format!("/proc/{}/task", self.pid)).ok()?;
         let state = |thread: io::Result<fs::DirEntry>| {
             let stat = fs::read_to_string(thread.ok()?.path().join("stat")).ok()?;
-            // The name may hold spaces and brackets; the state stands behind its last bracket.
+            // The command name may contain spaces and parentheses. The state follows the last
+            // closing parenthesis.
             stat.rsplit_once(") ")?.1.chars().next()
         };
         threads.map(state).collect()
@@ -112,7 +117,7 @@ impl HypervisorProcess {
     }
 }
 
-/// Once one thread has taken SIGSTOP, those in uninterruptible sleep stop as soon as they wake.
+/// Once any thread has handled SIGSTOP, threads in uninterruptible sleep stop as soon as they wake.
 fn are_stopped(states: &str) -> bool {
     states.chars().all(|state| "TtZD".contains(state))
         && (states.contains(['T', 't']) || !states.contains('D'))

@@ -13,19 +13,20 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{Semaphore, mpsc, watch};
 
 const SOCKET: &str = "keeper.sock";
-/// Links from nodes that are served at once; there is one node, and one that is going.
+/// Maximum number of concurrent node connections. Normally there is one node, plus a previous node
+/// process that is still exiting.
 const LINKS_MAX: usize = 8;
 const ACCEPT_RETRY: Duration = Duration::from_secs(1);
 
-/// From the node, at least each second.
+/// A message from the node to the keeper, sent at least once per second.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ToKeeper {
-    /// Of a node that knows no fences.
+    /// Heartbeat of a node that does not support fences.
     Beat,
     Word(NodeHeartbeat),
 }
 
-/// The answer to each, in the same order.
+/// The keeper's reply to a [`ToKeeper`] message. Replies are sent in request order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FromKeeper {
     Judged(KeeperHealth),
@@ -36,7 +37,7 @@ pub enum FromKeeper {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeHeartbeat {
     pub standing: HostConnectivity,
-    /// `None` if the cell never said.
+    /// Lease duration set by the cell. `None` if the cell has never sent it.
     pub lease_seconds: Option<u32>,
 }
 
@@ -44,11 +45,11 @@ pub struct NodeHeartbeat {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeeperStatus {
     pub judgement: KeeperHealth,
-    /// Fenced runs that have a directory here, with what is left of their grace.
+    /// Fenced runs that have a directory on this host, with their remaining grace periods.
     pub stops: Vec<FencedRun>,
-    /// A watchdog resets the host if the keeper fails.
+    /// Whether a watchdog resets the host if the keeper fails.
     pub is_strong: bool,
-    /// Runs that are frozen now.
+    /// Number of currently frozen runs.
     pub frozen: u64,
     /// Counts since the keeper started: runs frozen, runs killed and fences applied.
     pub freezes: u64,
@@ -62,7 +63,7 @@ impl Default for NodeHeartbeat {
     }
 }
 
-/// Where the keeper of a host listens.
+/// Returns the path of the socket on which the keeper listens.
 pub fn socket(run_directory: &Path) -> PathBuf {
     run_directory.join(SOCKET)
 }

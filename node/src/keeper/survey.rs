@@ -24,7 +24,7 @@ use tokio::sync::mpsc;
 
 const PERIOD: Duration = Duration::from_millis(250);
 
-/// A survey, and the processes in it.
+/// A survey result, with handles to the hypervisor processes of its runs.
 pub(super) struct Surveyed {
     pub survey: RunSurvey,
     pub processes: BTreeMap<RunId, Arc<HypervisorProcess>>,
@@ -38,14 +38,14 @@ pub(super) struct Surveyor {
 
 /// The cached settings of one run.
 struct CachedRun {
-    /// Inode and time of the file that `settings` are from.
+    /// Inode and modification time of the file that `settings` was read from.
     version: (u64, i64, i64),
-    /// `None` if they cannot be read.
+    /// `None` if the settings file cannot be read.
     settings: Option<(VmSettings, Promise)>,
     process: Option<Arc<HypervisorProcess>>,
 }
 
-/// Sends an [`KeeperEvent::Surveyed`] again and again, until nobody listens.
+/// Starts a thread that periodically sends [`KeeperEvent::Surveyed`] until the receiver is dropped.
 pub(super) fn start(
     options: &Options,
     events: mpsc::Sender<KeeperEvent>,
@@ -57,7 +57,7 @@ pub(super) fn start(
             match surveyor.survey() {
                 Ok(surveyed) => {
                     logged = None;
-                    // The loop ends if that fails.
+                    // A send fails only on a closed channel, which ends the loop.
                     let _ = events.blocking_send(KeeperEvent::Surveyed(surveyed));
                 }
                 Err(error) if logged.replace(error.kind()) == Some(error.kind()) => {}
@@ -80,7 +80,7 @@ impl Surveyor {
 
     pub fn survey(&mut self) -> io::Result<Surveyed> {
         let began = since_boot_ms();
-        // A process is held until it is gone, whatever becomes of its directory.
+        // Track a known process until it exits, even if its run directory is deleted.
         let mut ids: BTreeSet<RunId> = self.known.keys().copied().collect();
         for (container, directory) in named(&self.run_directory)? {
             // Epoch 0 belongs to an inspection VM, which runs no container.
@@ -93,7 +93,7 @@ impl Surveyor {
         Ok(Surveyed { survey: RunSurvey { began, runs }, processes: processes.collect() })
     }
 
-    /// `None` if there is no such run yet, or any more.
+    /// Returns `None` if the run does not exist yet or has been removed.
     fn look(&mut self, id: RunId) -> Option<SurveyedRun> {
         let directory = self.run_directory.join(format!("{}/{}", id.container, id.epoch.0));
         let mut known = self.known.remove(&id);
@@ -109,7 +109,7 @@ impl Surveyor {
         };
         let mut may_launch = false;
         known.process = process.or_else(|| {
-            // The lock first: it is held until the process can be found.
+            // Check the launch lock first: the launcher holds it until the process can be found.
             may_launch = found(is_admitted(&directory)).map_or(true, |held| held == Some(true));
             let process = HypervisorProcess::find(&directory, id);
             may_launch |= process.is_err();
@@ -149,7 +149,8 @@ impl Surveyor {
         CachedRun { version, settings, process: None }
     }
 
-    /// Of the datastores of its disks; `None` if one is unknown.
+    /// Returns the datastore index of each of the run's disks, or `None` if any disk is on an
+    /// unknown datastore.
     fn positions(&self, settings: &VmSettings, directory: &Path) -> Option<Vec<usize>> {
         let position = |disk: &PathBuf| {
             let holders = self.datastores.iter().enumerate();
@@ -160,7 +161,7 @@ impl Surveyor {
     }
 }
 
-/// Directories in a directory that are named as a `T`.
+/// Lists the subdirectories whose names parse as a `T`.
 fn named<T: FromStr>(directory: &Path) -> io::Result<Vec<(T, PathBuf)>> {
     let mut all = Vec::new();
     for entry in found(fs::read_dir(directory))?.into_iter().flatten() {

@@ -1,4 +1,4 @@
-//! A keeper and a witness as a whole, against real files, a real socket and a real process.
+//! Integration tests of the keeper and the witness, with real files, sockets and processes.
 
 use super::*;
 use crate::agent::ListRuns;
@@ -27,7 +27,8 @@ use tokio::sync::oneshot;
 const HOST: HostId = HostId::from_bytes([4; 16]);
 const NUMBER: FenceNumber = FenceNumber { incarnation: Incarnation(0), count: 1 };
 
-/// A host that reaches its datastore through a link, which can be cut, and has leases of three seconds.
+/// A host with three-second leases. It reaches its datastore through a symlink, which a test
+/// removes to simulate an outage.
 struct Host {
     machine: Machine,
     options: Options,
@@ -38,7 +39,7 @@ struct Running {
     task: tokio::task::JoinHandle<Result<(), KeeperError>>,
 }
 
-/// Stands for a hypervisor.
+/// A child process that acts as the hypervisor.
 struct Guest(Child);
 
 struct Witness {
@@ -87,7 +88,7 @@ impl Host {
         fences::write(&fences::directory(&self.machine.datastore.path, HOST), fence).unwrap();
     }
 
-    /// Saved, as before a launch.
+    /// Creates a run's settings and saves them, as the node does before a launch.
     fn settings(&self, number: u8, promise: &str) -> VmSettings {
         let (container, mut spec) =
             (container(number), berth_node_hypervisor::testing::scripted("forever"));
@@ -151,7 +152,8 @@ impl Running {
 }
 
 impl Guest {
-    /// It has the signal, and has not had a processor since.
+    /// Returns whether SIGSTOP is pending, which means that the process has not been scheduled
+    /// since the signal.
     fn is_told_to_stop(&self) -> bool {
         let status = fs::read_to_string(format!("/proc/{}/status", self.0.id())).unwrap();
         let pending = status.lines().find_map(|line| line.strip_prefix("ShdPnd:")).unwrap();
@@ -234,7 +236,7 @@ async fn the_next_keeper_thaws_and_one_that_is_told_to_end_leaves_no_lease_to_en
     let keeper = host.keeper();
     until(|| guest.is_frozen()).await;
     keeper.crash().await;
-    // A process would have taken its socket along.
+    // A real crash would have closed the listening socket.
     fs::remove_file(socket(&host.options.run_directory)).unwrap();
     host.mount();
     let keeper = host.keeper();
@@ -285,7 +287,7 @@ async fn a_full_datastore_freezes_nothing() {
     assert!(!guest.is_gone());
 }
 
-/// A file system of one page over a directory, and that page taken.
+/// A full one-page tmpfs mounted over a directory.
 struct Filler(PathBuf);
 
 impl Filler {
@@ -348,7 +350,7 @@ async fn the_node_stops_a_fenced_run_within_its_grace_and_starts_none() {
     let want = stage.run("forever");
     stage.obey(true, &[(container(1), 1, want.clone())]).await;
     assert!(matches!(stage.fact().await, Fact::VmStarted { .. }));
-    // A fence that is found with the first renewal has no grace.
+    // A fence found by the first renewal gets no grace period, so wait for the second renewal.
     until(|| host.lease().is_some()).await;
     let first = host.lease().map(|lease| lease.counter);
     until(|| host.lease().is_some_and(|lease| Some(lease.counter) != first)).await;

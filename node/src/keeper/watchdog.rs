@@ -16,26 +16,28 @@ use std::path::Path;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread::JoinHandle;
 
-/// `WDIOC_SETTIMEOUT`. Not every driver starts its timer with it.
+/// Sets the timeout. With some drivers, this ioctl does not start the timer.
 const SET_TIMEOUT: u32 = 0xc004_5706;
-/// `WDIOC_GETSUPPORT`.
+/// Reads the driver's `struct watchdog_info`.
 const GET_SUPPORT: u32 = 0x8028_5700;
-/// `WDIOF_MAGICCLOSE`: the timer keeps running if the keeper crashes.
+/// Driver option flag: the timer keeps running if the keeper crashes.
 const MAGIC_CLOSE: u32 = 0x100;
 /// The identity of `ipmi_watchdog`, which has magic close but reports no options.
 const IPMI: &str = "IPMI";
-/// A device has to take so short a timeout, in seconds: no more may be left of the shortest lease.
+/// Timeout that a device must support, in seconds. The shortest lease may have only this much time
+/// left.
 const SECONDS_SHORT: u64 = 3;
-/// With less it is not fed; what was set before runs out.
+/// Shortest timeout to set, in seconds. With less time left, the watchdog is not fed and the
+/// previous timeout expires.
 const SECONDS_MIN: u64 = 2;
 const SECONDS_MAX: u64 = 60;
-/// Between feedings that only put the reset off.
+/// Minimum interval between feeds that only postpone the reset.
 const PERIOD: Millis = 500;
 
 pub(super) struct Watchdog {
     orders: SyncSender<WatchdogCommand>,
     thread: JoinHandle<()>,
-    /// Whether it resets the host in time.
+    /// Whether the device is known to reset the host in time.
     pub is_strong: bool,
 }
 
@@ -46,9 +48,10 @@ enum WatchdogCommand {
 }
 
 impl Watchdog {
-    /// Arms it.
+    /// Opens and arms the watchdog.
     pub fn open(path: &Path) -> Result<Watchdog, KeeperError> {
-        // Such a device resets the host whenever its keeper ends.
+        // With `nowayout`, the device cannot be disarmed and would reset the host whenever the
+        // keeper exits.
         if attribute(path, "nowayout") == "1" {
             return Err(KeeperError::NoWayOut(path.to_owned()));
         }
@@ -75,12 +78,12 @@ impl Watchdog {
         Ok(Watchdog { orders, thread, is_strong })
     }
 
-    /// Never waits: a device that hangs is not fed.
+    /// Sets the reset deadline without blocking. If the device hangs, the request is dropped.
     pub fn reset_at(&self, at: Millis) {
         let _ = self.orders.try_send(WatchdogCommand::ResetAt(at));
     }
 
-    /// Blocks for as long as the device does.
+    /// Disarms the watchdog. Blocks if the device hangs.
     pub fn disarm(self) {
         if self.orders.send(WatchdogCommand::Disarm).is_err() || self.thread.join().is_err() {
             tracing::error!("cannot disarm the watchdog");
@@ -102,7 +105,8 @@ fn run_watchdog(mut device: &File, is_strong: bool, orders: &Receiver<WatchdogCo
             continue;
         }
         let seconds = (at.saturating_sub(now) / 1000).min(SECONDS_MAX);
-        // What was set while nothing depended on it may be far too long.
+        // A timeout that was set while no run depended on a lease may be far too long, so shorten
+        // it.
         let is_overdue =
             is_strong && seconds < SECONDS_MIN && runs_out > now + SECONDS_SHORT * 1000;
         match feed(device, is_strong, if is_overdue { SECONDS_SHORT } else { seconds }) {
@@ -117,17 +121,18 @@ fn run_watchdog(mut device: &File, is_strong: bool, orders: &Receiver<WatchdogCo
     }
 }
 
-/// For at most so many seconds; answers for how many.
+/// Feeds the watchdog with a timeout of at most `seconds`. Returns the timeout that was used.
 fn feed(mut device: &File, is_strong: bool, seconds: u64) -> Option<u64> {
-    // Devices have a longest timeout of their own.
+    // Each device has a maximum timeout, so halve the value until the device accepts it.
     let halves = std::iter::successors(Some(seconds), |seconds| Some(seconds / 2));
     halves.take_while(|seconds| *seconds >= SECONDS_MIN).find(|seconds| {
         if is_strong { arm(device, *seconds).is_ok() } else { device.write_all(b".").is_ok() }
     })
 }
 
-/// Sets the timeout, and returns what the device made of it. The keep-alive after it is what starts
-/// the timer of `ipmi_watchdog`, also after a restart of the BMC, and it fails if the BMC refuses.
+/// Sets the timeout and returns the value that the device chose. `ipmi_watchdog` starts its timer
+/// only on the keep-alive that follows, also after a BMC restart. The keep-alive fails if the BMC
+/// refuses it.
 fn arm(mut device: &File, seconds: u64) -> io::Result<u64> {
     let set = set_timeout(device, seconds)?;
     device.write_all(b".").map(|()| set)
@@ -137,7 +142,7 @@ fn arm(mut device: &File, seconds: u64) -> io::Result<u64> {
 fn support(device: &File) -> io::Result<(u32, String)> {
     // `struct watchdog_info`: the options, the firmware version and the identity.
     let mut info = [0_u8; 40];
-    // SAFETY: the request writes those 40 bytes, which live until the call returns.
+    // SAFETY: the ioctl writes the 40 bytes of `info`, which outlives the call.
     #[expect(unsafe_code, reason = "watchdogs have no safe interface")]
     let answer = unsafe { libc::ioctl(device.as_raw_fd(), GET_SUPPORT as _, info.as_mut_ptr()) };
     if answer < 0 {
@@ -148,10 +153,10 @@ fn support(device: &File) -> io::Result<(u32, String)> {
     Ok((u32::from_ne_bytes([a, b, c, d]), identity))
 }
 
-/// Answers what the device made of it.
+/// Returns the timeout that the device actually set.
 fn set_timeout(device: &File, seconds: u64) -> io::Result<u64> {
     let mut seconds = libc::c_int::try_from(seconds).map_err(io::Error::other)?;
-    // SAFETY: the request reads and writes one int, which lives until the call returns.
+    // SAFETY: the ioctl reads and writes one int, which outlives the call.
     #[expect(unsafe_code, reason = "watchdogs have no safe interface")]
     let answer = unsafe { libc::ioctl(device.as_raw_fd(), SET_TIMEOUT as _, &raw mut seconds) };
     if answer < 0 {
@@ -160,13 +165,15 @@ fn set_timeout(device: &File, seconds: u64) -> io::Result<u64> {
     u64::try_from(seconds).map_err(io::Error::other)
 }
 
-/// Intel's TCO timer resets the host at its first or its second expiry, depending on the firmware. Half the timeout
-/// would reset the former kind while a run is still being frozen.
+/// Returns `false` for Intel's TCO timer, which resets the host on its first or second expiry,
+/// depending on the firmware. Halving the timeout is no fix: a timer that resets on first expiry
+/// would fire while a run is still being frozen.
 pub fn resets_in_time(identity: &str) -> bool {
     !identity.starts_with("iTCO")
 }
 
-/// Why a driver with this identity gives only weak fences, although its timer runs.
+/// Returns the reason why the driver with this identity gives only weak fences even though its
+/// timer runs, if there is one.
 pub fn weakness(identity: &str) -> Option<String> {
     weakness_in(Path::new("/sys"), identity)
 }
@@ -175,14 +182,15 @@ fn weakness_in(sys: &Path, identity: &str) -> Option<String> {
     if !resets_in_time(identity) {
         return Some(format!("{identity} may reset after twice its timeout"));
     }
-    // The driver does not report it if the BMC rejects another action or a pre-timeout.
+    // The driver reports no error if the BMC rejects a different action or a pre-timeout.
     let resets =
         ipmi_parameter(sys, "action") == "reset" && ipmi_parameter(sys, "pretimeout") == "0";
     (identity == IPMI && !resets)
         .then(|| "ipmi_watchdog is not loaded with action=reset and pretimeout=0".to_owned())
 }
 
-/// What sysfs says of the watchdog at `path`; empty if nothing.
+/// Reads a sysfs attribute of the watchdog at `path`. Returns an empty string if the attribute is
+/// missing.
 pub fn attribute(path: &Path, attribute: &str) -> String {
     let path = fs::canonicalize(path).unwrap_or_default();
     let Ok(name) = path.strip_prefix("/dev") else { return String::new() };
@@ -193,7 +201,8 @@ fn attribute_in(sys: &Path, name: &Path, attribute: &str) -> String {
     let is_first = name == Path::new("watchdog");
     let class =
         sys.join("class/watchdog").join(if is_first { Path::new("watchdog0") } else { name });
-    // `ipmi_watchdog` is not in that class. It has `/dev/watchdog` unless another driver came first.
+    // `ipmi_watchdog` is not in the sysfs watchdog class. It owns `/dev/watchdog` unless another
+    // driver registered first.
     if is_first && !class.exists() && sys.join("module/ipmi_watchdog").exists() {
         return match attribute {
             "identity" => IPMI.to_owned(),

@@ -28,18 +28,19 @@ struct LeaseWriter {
     host: HostId,
     boot: String,
     counter: u64,
-    /// As it was found first.
+    /// The datastore that was first found at the configured path.
     datastore: Option<Datastore>,
     lock: OwnLock,
     copies: PathBuf,
-    /// What is in `copies`; `None` while that is not known.
+    /// The fences currently stored in `copies`, or `None` if that is unknown.
     copied: Option<Vec<Fence>>,
     is_full: bool,
-    /// As it was logged.
+    /// Error of the previous renewal, kept to avoid logging it repeatedly.
     trouble: Option<String>,
 }
 
-/// Each renewal is answered by an [`KeeperEvent::Renewed`]. It ends with the sender.
+/// Starts the writer thread, which reports each renewal with a [`KeeperEvent::Renewed`]. The thread
+/// exits when the returned sender is dropped.
 pub(super) fn start(
     keeper: &Options,
     options: &DatastoreOptions,
@@ -65,7 +66,8 @@ pub(super) fn start(
             let trouble = outcome.as_ref().err().cloned();
             if trouble.is_some() && trouble != writer.trouble {
                 let datastore = &writer.options.name;
-                // A new one is marked by the node in a moment; else the lease is soon called gone.
+                // A new datastore is no error, because the node initialises it shortly. Otherwise
+                // the lease is soon reported as gone.
                 match writer.datastore {
                     None => tracing::info!(datastore, trouble, "waiting for the datastore"),
                     Some(_) => tracing::error!(datastore, trouble, "cannot renew the lease"),
@@ -93,7 +95,7 @@ impl LeaseWriter {
         {
             tracing::debug!(datastore = datastore.name, %error, "cannot delete old fences");
         }
-        // Other hosts notice that it is missing; the lease is worth as much without it.
+        // Not fatal: other hosts detect the missing lock, and the lease is valid without it.
         if let Err(error) = self.lock.hold(&datastore, self.host) {
             tracing::debug!(datastore = datastore.name, %error,
                 "cannot take the lock that other hosts probe");
@@ -118,7 +120,8 @@ impl LeaseWriter {
     fn write(&mut self, path: &Path, renewal: Renewal) -> io::Result<()> {
         let Renewal { lease_ms, standing, mut obeyed, .. } = renewal;
         let Some(lease_ms) = lease_ms else { return lease::withdraw(path) };
-        // A node that has no copy of a fence might still launch what it names.
+        // Acknowledge fences only after they are copied. Without the copy, the node could still
+        // launch a fenced run.
         obeyed.truncate(if self.copied.is_some() { APPLIED_FENCES_MAX } else { 0 });
         self.counter = self.counter.wrapping_add(1);
         let (host, boot, counter) = (self.host, self.boot.clone(), self.counter);
@@ -135,7 +138,8 @@ impl LeaseWriter {
         if self.is_full { lease::withdraw(path) } else { written }
     }
 
-    /// Before the keeper hears of them: what it finds not to be launched then, never will be.
+    /// Copies the fences for the node. This precedes reporting them to the keeper loop, so a fenced
+    /// run that the keeper then finds unlaunched can never launch.
     fn copy(&mut self, fences: &[Fence]) {
         if self.copied.as_deref() == Some(fences) {
             return;
@@ -153,8 +157,8 @@ impl LeaseWriter {
     }
 }
 
-/// A client of a file server may remember for long that a directory is not there, but not against its own
-/// attempt to make it.
+/// Lists the fences. A network file system client may cache a directory's absence for a long time,
+/// but an attempt to create the directory bypasses that cache.
 fn read_fences(directory: &Path) -> io::Result<Vec<Fence>> {
     match fences::list(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}

@@ -10,9 +10,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::{Component, Path};
 
-/// Levels of a fault domain path.
+/// Maximum number of levels in a fault domain path.
 const DOMAIN_LEVELS_MAX: usize = 8;
-/// Networks, resources and labels of one host, each.
+/// Maximum number of networks, of resources and of labels on one host.
 const NAMES_MAX: usize = 64;
 const RESOURCE_COUNT_MAX: u64 = 1_000_000;
 const SPARES_MAX: usize = 1000;
@@ -20,7 +20,7 @@ const CLOSED_MAX: usize = 1000;
 const LABEL_VALUE_MAX: usize = 255;
 
 impl Options {
-    /// Checks everything that can be checked without looking at the machine.
+    /// Runs all checks that do not need to inspect the host.
     pub fn validate(self) -> Result<Settings, OptionsError> {
         word("host_name", &self.host_name)?;
         word("cluster", &self.cluster)?;
@@ -66,7 +66,7 @@ impl Options {
         Ok(self.settings(domain, closed))
     }
 
-    /// The fault domain, taken apart.
+    /// Parses the fault domain into `(level, name)` pairs.
     fn checked_domain(&self) -> Result<Vec<(String, String)>, OptionsError> {
         if self.domain.len() > DOMAIN_LEVELS_MAX {
             let count = self.domain.len().to_string();
@@ -109,7 +109,8 @@ impl Options {
         Ok(closed)
     }
 
-    /// Everything else that placement reads of a host.
+    /// Checks the other host properties that placement uses: networks, resources, labels and NUMA
+    /// nodes.
     fn check_supply(&self) -> Result<(), OptionsError> {
         for (option, count) in [
             ("networks", self.networks.len()),
@@ -204,7 +205,8 @@ impl Options {
         let mut names = BTreeSet::new();
         for BackupStoreOptions { name, url: _, options: _ } in &self.backup_stores {
             word("backup_stores.name", name)?;
-            // As a label it tells placement who has the store.
+            // The name must also be valid in the host label that shows placement which hosts have
+            // the store.
             word("backup_stores.name", &format!("{BACKUPS_LABEL}{name}"))?;
             if !names.insert(name) {
                 let (what, value) = ("name", name.clone());
@@ -251,7 +253,8 @@ impl Options {
     }
 }
 
-/// What placement selects by: names as everywhere, values of any printable text.
+/// Checks placement labels. Names follow the usual naming rules, and values may be any printable
+/// text.
 fn labels(option: &'static str, labels: &BTreeMap<String, String>) -> Result<(), OptionsError> {
     for (name, value) in labels {
         word(option, name)?;
@@ -273,6 +276,6 @@ fn has_port(address: &str) -> bool {
         return false;
     };
     let host = host.trim_start_matches('[').trim_end_matches(']');
-    // Schedulers dial addresses; they look no names up.
+    // Require an IP address, because schedulers do not resolve host names.
     host.parse::<IpAddr>().is_ok() && port.parse::<u16>().is_ok_and(|port| port != 0)
 }

@@ -32,44 +32,46 @@ pub use crate::compat::in_options::*;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Options {
-    /// The id in the node's certificate.
+    /// Host ID, which must match the ID in the node's certificate.
     pub host_id: HostId,
-    /// Unique in the cell.
+    /// Host name, unique within the cell.
     pub host_name: String,
     /// Name of the cluster that the host belongs to.
     pub cluster: String,
-    /// Where it stands, outermost level first, each as `level=name`: `["zone=a", "rack=r17"]`.
+    /// The host's fault domain, outermost level first, each level as `level=name`: `["zone=a",
+    /// "rack=r17"]`.
     #[serde(default)]
     pub domain: Vec<String>,
-    /// Names of networks that it reaches.
+    /// Names of the networks that the host can reach.
     #[serde(default)]
     pub networks: Vec<String>,
     #[serde(default)]
     pub labels: BTreeMap<String, String>,
-    /// Countable things that container VMs may ask for, by name.
+    /// Countable resources that container VMs may request, by name.
     #[serde(default)]
     pub resources: BTreeMap<String, u64>,
-    /// Replica id and address of the listener for nodes, of every scheduler.
+    /// For each scheduler, its replica ID and the address on which it listens for nodes.
     #[serde(with = "replicas")]
     pub schedulers: BTreeMap<u64, SocketAddr>,
     pub tls: TlsOptions,
-    /// `/v1` of schedulers, as `https://host:port`, for renewing the certificate and announcing a shutdown.
+    /// URLs of the schedulers' `/v1` API, as `https://host:port`. Used to renew the certificate and
+    /// to announce a shutdown.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub api: Vec<String>,
-    /// Where schedulers open streams.
+    /// Address on which the node accepts streams from schedulers.
     pub stream_listen: SocketAddr,
     /// `address:port` that schedulers dial for streams; `stream_listen` if not set.
     #[serde(default)]
     pub stream_advertise: Option<String>,
-    /// Serves `/metrics` and `/healthz`: plain on loopback, mutual TLS elsewhere.
+    /// Listen address for `/metrics` and `/healthz`: plain HTTP on loopback, mutual TLS elsewhere.
     pub metrics_listen: SocketAddr,
-    /// What vanishes with a boot: sockets and process ids of container VMs.
+    /// Holds state that does not survive a reboot: the sockets and process IDs of container VMs.
     pub run_directory: PathBuf,
     /// Holds state that survives a reboot: the last applied generation and probe results.
     pub state_directory: PathBuf,
     #[serde(default)]
     pub datastores: Vec<DatastoreOptions>,
-    /// The same on all hosts that are to make backups.
+    /// Stores for volume backups. Must be identical on all hosts that create backups.
     #[serde(default)]
     pub backup_stores: Vec<BackupStoreOptions>,
     /// Holds `vmlinuz` and `initramfs.img`.
@@ -94,15 +96,17 @@ pub struct Options {
     pub reserve: ReserveOptions,
     #[serde(default)]
     pub guest_egress: GuestEgress,
-    /// Addresses and subnets outside that no guest reaches: `["192.0.2.0/28", "198.51.100.7"]`.
+    /// External addresses and subnets that guests may not reach: `["192.0.2.0/28",
+    /// "198.51.100.7"]`.
     #[serde(default)]
     pub closed: Vec<String>,
     #[serde(default)]
     pub network_driver: NetworkDriver,
-    /// The control group, of every hierarchy, in which the node makes its own: `/` is the root.
+    /// The cgroup under which the node creates its own cgroups, in every hierarchy. `/` is the
+    /// root.
     #[serde(default = "default_cgroup_parent")]
     pub cgroup_parent: PathBuf,
-    /// Lets a node that is root run QEMU where it cannot set up all of the jail.
+    /// Allows a node that runs as root to start QEMU even if the jail cannot be fully set up.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub allow_unconfined: bool,
     #[serde(default)]
@@ -115,19 +119,20 @@ pub struct Options {
     pub syslog: SyslogOptions,
 }
 
-/// Where backups of volumes go.
+/// A destination for volume backups.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BackupStoreOptions {
     pub name: String,
-    /// `s3://bucket/folder`, or `file:///directory` of one that is there.
+    /// `s3://bucket/folder`, or `file:///directory` for an existing directory.
     pub url: String,
-    /// Of the object store: where it is, and keys to it.
+    /// Object store options, such as its endpoint and access keys.
     #[serde(default, deserialize_with = "scalars_as_text")]
     pub options: BTreeMap<String, String>,
 }
 
-/// object_store takes every option as text, but people write `allow_http = true`.
+/// Converts scalars to strings. object_store takes every option as a string, but users write
+/// `allow_http = true`.
 fn scalars_as_text<'de, D: serde::Deserializer<'de>>(
     deserializer: D,
 ) -> Result<BTreeMap<String, String>, D::Error> {
@@ -148,7 +153,7 @@ fn scalars_as_text<'de, D: serde::Deserializer<'de>>(
 }
 
 impl fmt::Debug for BackupStoreOptions {
-    /// Keys to the store belong in no log.
+    /// Omits the option values, so that access keys never reach a log.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { name, url, options } = self;
         let options: Vec<_> = options.keys().collect();
@@ -160,19 +165,19 @@ impl fmt::Debug for BackupStoreOptions {
     }
 }
 
-/// Machines that start from a template instead of booting.
+/// Options for VMs that start from a template instead of booting.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct CloneOptions {
-    /// Without them every machine boots by itself.
+    /// If `false`, every VM boots without a template.
     pub enabled: bool,
-    /// Spare machines that stand ready of each kind that was used lately, 0 to `most`.
+    /// Number of spare VMs to keep ready for each recently used VM type, 0 to `most`.
     pub idle: usize,
-    /// Spare machines of all kinds together, 0 to 1,000. Within it their number follows what is started. With 0
-    /// every machine boots by itself, too.
+    /// Maximum total number of spare VMs, 0 to 1,000. Below this limit, the number follows demand.
+    /// With 0, every VM boots without a template.
     pub most: usize,
-    /// Where templates are kept; nodes of one machine may share it. `templates` in `state_directory` if not
-    /// set.
+    /// Directory for templates, which nodes on the same host may share. Defaults to `templates` in
+    /// `state_directory`.
     pub templates_directory: Option<PathBuf>,
 }
 
@@ -205,11 +210,11 @@ impl TlsOptions {
 pub enum HypervisorKind {
     #[default]
     Qemu,
-    /// No guests at all: container VMs that exist only in this process, for benchmarks and tests.
+    /// Simulates container VMs inside this process, without guests. Used for benchmarks and tests.
     Simulated,
 }
 
-/// What the host is said to have instead of what it has.
+/// Overrides for the host's detected capacity.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CapacityOptions {
@@ -217,22 +222,22 @@ pub struct CapacityOptions {
     pub cpu_milli: Option<u64>,
     #[serde(default)]
     pub memory_mib: Option<u64>,
-    /// NUMA nodes of a host that is simulated; a real hypervisor binds to what the machine has.
+    /// NUMA nodes of a simulated host. A real hypervisor uses the host's actual NUMA nodes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub numa: Vec<NumaOptions>,
 }
 
-/// One NUMA node that a simulated host is said to have.
+/// One NUMA node of a simulated host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NumaOptions {
     pub id: u16,
-    /// What container VMs may use of it; no reserve is taken off.
+    /// CPU that container VMs may use on this NUMA node. No reserve is subtracted.
     pub cpu_milli: u64,
     pub memory_mib: u64,
 }
 
-/// What is kept back for the host itself.
+/// Resources reserved for the host itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ReserveOptions {
@@ -248,42 +253,42 @@ impl Default for ReserveOptions {
     }
 }
 
-/// What container VMs with the egress network may reach.
+/// The destinations that container VMs on the egress network may reach.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum GuestEgress {
-    /// Everything that the host reaches, its own loopback included. Right where the host is a
-    /// machine or a network namespace of its own.
+    /// Guests reach everything that the host reaches, including its loopback. Suitable if the node
+    /// has a dedicated machine or network namespace.
     Allow,
-    /// Nothing of the host's own loopback. QEMU's user network cannot leave out that alone, so no
-    /// packet leaves the host at all.
+    /// Guests cannot reach the host's loopback. QEMU's user network cannot block only loopback, so
+    /// no packet leaves the host.
     #[default]
     LoopbackProtected,
 }
 
-/// What carries frames of container VMs that are started from now on. Those that run keep what they
-/// have.
+/// The data path for the frames of newly started container VMs. Running VMs keep their current
+/// driver.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum NetworkDriver {
-    /// The host's switch alone, which needs no rights.
+    /// The host's switch forwards all frames, which needs no privileges.
     #[default]
     Switch,
-    /// The kernel, between container VMs; the switch has to be root's.
+    /// The kernel forwards frames between container VMs. The switch must run as root.
     Kernel,
 }
 
-/// How long the parts of a container VM's life may take, in seconds, each 1 to 3,600.
+/// Timeouts for the phases of a container VM's lifecycle, in seconds, each 1 to 3,600.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct DeadlineOptions {
-    /// From the hypervisor's start to the agent's first word.
+    /// Time from the hypervisor's start to the guest agent's first message.
     pub boot_seconds: u64,
-    /// From there to the process running.
+    /// Time from the guest agent's first message to the start of the container's process.
     pub setup_seconds: u64,
-    /// From SIGKILL to the process's end.
+    /// Time from SIGKILL to the exit of the process.
     pub end_seconds: u64,
-    /// Silence of an agent whose machine executes.
+    /// Time for which the guest agent of an executing VM may be unresponsive.
     pub silence_seconds: u64,
 }
 

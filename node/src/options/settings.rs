@@ -18,13 +18,13 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Options that were checked.
+/// The node's validated options.
 #[derive(Clone, Debug)]
 pub struct Settings {
     pub host: HostId,
     pub host_name: String,
     pub cluster: String,
-    /// Levels and names, outermost first.
+    /// The fault domain as `(level, name)` pairs, outermost first.
     pub domain: Vec<(String, String)>,
     pub networks: BTreeSet<String>,
     pub labels: BTreeMap<String, String>,
@@ -32,7 +32,7 @@ pub struct Settings {
     pub schedulers: BTreeMap<u64, SocketAddr>,
     pub tls: TlsFiles,
     pub stream_listen: SocketAddr,
-    /// `None`: whatever address the listener has.
+    /// Address that schedulers dial for streams. `None` means the listener's own address.
     pub stream_advertise: Option<String>,
     pub metrics_listen: SocketAddr,
     pub run_directory: PathBuf,
@@ -49,7 +49,7 @@ pub struct Settings {
     pub deadlines: Deadlines,
     pub cpu: Option<MilliCpus>,
     pub memory: Option<Bytes>,
-    /// Only with the simulated hypervisor; empty: those of the machine.
+    /// NUMA nodes for the simulated hypervisor. If empty, the host's own nodes are used.
     pub numa: Vec<NumaNode>,
     pub reserve_cpu: MilliCpus,
     pub reserve_memory: Bytes,

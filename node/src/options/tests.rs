@@ -1,4 +1,4 @@
-//! Which options are taken and which are refused by name.
+//! Tests that valid options are accepted and that each error names the invalid option.
 
 use super::*;
 use berth_model::cluster::host::NumaNode;

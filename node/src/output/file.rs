@@ -7,12 +7,12 @@ use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// Read at once.
+/// Maximum number of bytes per read.
 const CHUNK: usize = 256 << 10;
-/// Any such stretch of a sound log holds the beginning of a record and all of that record.
+/// In a valid log, any range of this many bytes contains at least one complete record.
 const STRETCH: u64 = 2 * (HEADER + PAYLOAD_MAX) as u64;
 
-/// An open log.
+/// An open log file.
 #[derive(Clone, Debug)]
 pub struct LogFile {
     file: Arc<File>,
@@ -22,12 +22,12 @@ pub struct LogFile {
 #[derive(Clone, Copy, Debug)]
 pub struct LogFileStat {
     pub length: u64,
-    /// It has no name any more: nobody will append to it.
+    /// The file has been unlinked, so no more output will be appended.
     pub removed: bool,
 }
 
 impl LogFile {
-    /// `None` if there is no such file.
+    /// Opens a log file. Returns `None` if the file does not exist.
     pub async fn open(path: PathBuf) -> io::Result<Option<LogFile>> {
         blocking(move || match File::open(path) {
             Ok(file) => Ok(Some(LogFile { file: Arc::new(file) })),
@@ -37,7 +37,7 @@ impl LogFile {
         .await
     }
 
-    /// Bytes from `offset` on, empty at the end.
+    /// Reads up to `CHUNK` bytes at `offset`. The result is empty at the end of the file.
     pub async fn read(&self, offset: u64) -> io::Result<Vec<u8>> {
         let file = self.file.clone();
         blocking(move || read_at(&file, offset, CHUNK)).await
@@ -52,7 +52,8 @@ impl LogFile {
         .await
     }
 
-    /// The border behind the last whole record: where a reader starts that wants only what comes.
+    /// Returns the offset after the last complete record. A reader that wants only new output
+    /// starts there.
     pub async fn last_border(&self) -> io::Result<u64> {
         let file = self.file.clone();
         blocking(move || {
@@ -64,19 +65,19 @@ impl LogFile {
         .await
     }
 
-    /// The first border at or behind `offset`.
+    /// Returns the first record boundary at or after `offset`.
     pub async fn border_behind(&self, offset: u64) -> io::Result<u64> {
         let file = self.file.clone();
         blocking(move || Ok(reader_at(&file, offset)?.1)).await
     }
 
-    /// Where the first record lies that was not trimmed away.
+    /// Returns the offset of the first record that has not been trimmed.
     pub async fn first_border(&self) -> io::Result<u64> {
         let file = self.file.clone();
         blocking(move || super::trim::first_record_boundary(&file)).await
     }
 
-    /// The last record, if the file ends with a whole one.
+    /// Returns the last complete record of the log at `path`.
     pub fn last_record(path: &Path) -> io::Result<Option<Record>> {
         let file = File::open(path)?;
         let length = file.metadata()?.len();
@@ -89,16 +90,17 @@ impl LogFile {
     }
 }
 
-/// The first border at or behind `offset`.
+/// Returns the first record boundary at or after `offset`.
 pub fn next_record_boundary(file: &File, offset: u64) -> io::Result<u64> {
     Ok(reader_at(file, offset)?.1)
 }
 
-/// A reader at the first border at or behind `offset`, filled with a stretch, and that border.
+/// Finds the first record boundary at or after `offset`. Returns a reader positioned there and
+/// preloaded with data, and the boundary's offset.
 ///
-/// Borders are found by trying: a place where a whole record with a right checksum begins is one. What a
-/// guest writes could look like a record inside another one's payload; it then misleads readers of its
-/// own output and nobody else.
+/// The search tries each offset, and accepts the first at which a complete record with a valid
+/// checksum begins. A guest could embed a fake record in the payload of another record, but that
+/// misleads only readers of the guest's own output.
 fn reader_at(file: &File, offset: u64) -> io::Result<(RecordReader, u64)> {
     let bytes = read_at(file, offset, 2 * STRETCH as usize)?;
     if offset == 0 {
@@ -110,7 +112,8 @@ fn reader_at(file: &File, offset: u64) -> io::Result<(RecordReader, u64)> {
         let border = offset + start as u64;
         let mut records = RecordReader::starting_at(border);
         let end = bytes.len().min(start + HEADER + PAYLOAD_MAX);
-        // Most places fail at the first byte; only then is more looked at.
+        // Most offsets fail on the first byte, so check a short prefix before copying a full
+        // record.
         records.push(&bytes[start..end.min(start + 4)]);
         if records.next().is_err() {
             continue;
@@ -122,7 +125,7 @@ fn reader_at(file: &File, offset: u64) -> io::Result<(RecordReader, u64)> {
             return Ok((records, border));
         }
     }
-    // No whole record: the end is as good a border as any.
+    // No complete record was found, so use the end of the data as the boundary.
     let border = offset + bytes.len() as u64;
     Ok((RecordReader::starting_at(border), border))
 }
@@ -142,7 +145,8 @@ fn read_at(file: &File, offset: u64, most: usize) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// A datastore may be slow or gone: nothing of it is touched on the actors' thread.
+/// Runs file I/O on the blocking thread pool. A datastore may be slow or unreachable, so the
+/// actors' thread must never access it.
 pub async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {

@@ -4,12 +4,12 @@
 use super::OutputChunk;
 use berth_model::stream::OutputStream;
 
-/// Numbers lines as they begin, and drops those that are to be skipped.
+/// Counts lines as they start, and drops the first `skip` lines.
 #[derive(Debug, Default)]
 pub struct Lines {
     skip: u64,
     begun: u64,
-    /// For each stream, inside a line: whether it is kept.
+    /// Whether the stream's current line is kept. `None` between lines. Likewise for `stderr`.
     stdout: Option<bool>,
     stderr: Option<bool>,
 }
@@ -19,17 +19,17 @@ impl Lines {
         Lines { skip, ..Lines::default() }
     }
 
-    /// Lines that have begun so far.
+    /// Returns the number of lines started so far.
     pub fn begun(&self) -> u64 {
         self.begun
     }
 
-    /// Whether anything that is still to come is skipped.
+    /// Returns whether any future output will still be skipped.
     pub fn skips(&self) -> bool {
         self.begun < self.skip || [self.stdout, self.stderr].contains(&Some(false))
     }
 
-    /// The piece without the lines that are skipped; `None` if nothing is left.
+    /// Removes the skipped lines from a chunk. Returns `None` if nothing remains.
     pub fn keep(&mut self, mut piece: OutputChunk) -> Option<OutputChunk> {
         let Lines { skip, begun, stdout, stderr } = self;
         let inside = match piece.stream {

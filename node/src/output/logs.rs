@@ -1,4 +1,4 @@
-//! All runs' output of one container VM, oldest first.
+//! Reads the output of all runs of a container VM, oldest first.
 
 use super::file::{LogFile, blocking};
 use super::lines::Lines;
@@ -11,28 +11,29 @@ use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// First stretch of a log in which its last lines are looked for; doubled until they are in it.
+/// Initial size of the window in which a log's last lines are searched. It doubles until it
+/// contains them.
 const WINDOW: u64 = 1 << 20;
-/// A stretch that does not begin with the log may begin inside a line of either stream.
+/// Maximum number of partial lines at the start of a window that begins mid-log: one per stream.
 const CUT_LINES: u64 = 2;
 
-/// What of the output is wanted.
+/// Selects the output to read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogsRequest {
-    /// Runs up to this one.
+    /// Epoch of the last run to include.
     pub epoch: Epoch,
-    /// Wait for more until the run `epoch` ends.
+    /// Wait for more output until the run `epoch` ends.
     pub follow: bool,
     pub since: Option<Timestamp>,
     pub until: Option<Timestamp>,
-    /// Only the last so many lines.
+    /// Limits the output to this number of lines from the end.
     pub tail: Option<u64>,
 }
 
 #[derive(Debug)]
 pub struct Logs {
     request: LogsRequest,
-    /// Runs that are not read yet, with the lines to be skipped.
+    /// Runs that are still to be read, each with its filter for skipped lines.
     runs: VecDeque<(Reader, Lines)>,
     finished: bool,
 }
@@ -41,12 +42,12 @@ impl Logs {
     pub async fn open(directory: &Path, request: LogsRequest) -> Result<Logs, OutputError> {
         let mut epochs = epochs(directory, request.epoch).await?;
         if request.follow && request.epoch > Epoch(0) && epochs.last() != Some(&request.epoch) {
-            // Begins any moment.
+            // The followed run has no log yet, but is about to start.
             epochs.push(request.epoch);
         }
         let mut runs = VecDeque::new();
         let mut wanted = request.tail;
-        // From the newest, because the last lines may all be in it.
+        // Start with the newest run, because it may contain all the requested lines.
         for epoch in epochs.into_iter().rev() {
             let watch =
                 (request.follow && epoch == request.epoch).then(|| LogWatch::new(directory));
@@ -69,7 +70,7 @@ impl Logs {
         Ok(Logs { request, runs, finished: false })
     }
 
-    /// Of the request's last run alone, from where [`Logs::offset`] was.
+    /// Opens only the request's last run, at an offset that [`Logs::offset`] returned.
     pub async fn open_at(
         directory: &Path,
         request: LogsRequest,
@@ -79,20 +80,21 @@ impl Logs {
         Ok(Logs { request, runs: [(reader, Lines::default())].into(), finished: false })
     }
 
-    /// Where it is in the log of the last run, once all that is still to come is all that lies behind there.
+    /// Returns the read offset in the last run's log, for use with [`Logs::open_at`]. `None` while
+    /// earlier runs remain or lines are still being skipped.
     pub fn offset(&self) -> Option<u64> {
         let (reader, lines) = self.runs.front().filter(|_| self.runs.len() == 1)?;
         (!lines.skips()).then(|| reader.offset())
     }
 
-    /// Has the run that is followed end at the latest when its readers know that it did.
+    /// Makes following stop at the latest when `readers` reports that the run has ended.
     pub fn end_with(&mut self, readers: &Readers) {
         if let Some((last, _)) = self.runs.back_mut().filter(|_| self.request.follow) {
             last.end_with(readers);
         }
     }
 
-    /// The next piece; `None` when everything that was asked for was given. After an error comes `None`.
+    /// Returns the next chunk. Returns `None` after all requested output, and after an error.
     pub async fn next(&mut self) -> Option<Result<OutputChunk, OutputError>> {
         while !self.finished {
             let Some((reader, lines)) = self.runs.front_mut() else { break };
@@ -128,14 +130,14 @@ impl Logs {
     }
 }
 
-/// How long to wait for output up to a time that is still to come.
+/// Returns the time left until `until` when following, or `None` if the wait is unlimited.
 fn time_left(request: &LogsRequest) -> Option<Duration> {
     let until = request.until.filter(|_| request.follow)?;
     Some(Duration::from_millis(until.0.saturating_sub(berth_node_base::clock::now().0)))
 }
 
-/// Where to begin so that the last `wanted` lines come out: an offset, how many lines to skip from there,
-/// and how many lines then come (at most `wanted`).
+/// Locates the last `wanted` lines of a log. Returns the offset at which to start, the number of
+/// lines to skip from there, and the number of lines that follow (at most `wanted`).
 async fn last_lines(
     directory: &Path,
     epoch: Epoch,
@@ -152,7 +154,7 @@ async fn last_lines(
         };
         let mut reader = Reader::starting_at(directory, epoch, Some(file.clone()), offset, None);
         let mut lines = Lines::default();
-        // Damage is told when the lines are read for good.
+        // Ignore corruption while counting. The actual read reports it.
         while let Some(Ok(piece)) = reader.next().await {
             lines.keep(piece);
         }
@@ -167,7 +169,7 @@ async fn last_lines(
     }
 }
 
-/// Runs that have a log, up to `last`, oldest first.
+/// Returns the epochs of the runs that have a log, up to `last`, oldest first.
 async fn epochs(directory: &Path, last: Epoch) -> Result<Vec<Epoch>, OutputError> {
     let path: PathBuf = directory.to_owned();
     blocking(move || runs(&path, last)).await.map_err(failed(directory))

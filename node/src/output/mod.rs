@@ -44,12 +44,12 @@ pub use crate::compat::in_output::*;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OutputChunk {
     pub stream: OutputStream,
-    /// Nanoseconds since 1970 UTC by the guest's clock.
+    /// Nanoseconds since the Unix epoch, by the guest's clock.
     pub time_ns: u64,
     pub data: Vec<u8>,
 }
 
-/// Output that cannot be read.
+/// An error from reading a run's output.
 #[derive(Debug, thiserror::Error)]
 pub enum OutputError {
     #[error("cannot read {}: {source}", path.display())]
@@ -60,22 +60,22 @@ pub enum OutputError {
     Missed(PathBuf),
 }
 
-/// The file of one run.
+/// Returns the path of a run's log file.
 pub fn log_path(directory: &Path, epoch: Epoch) -> PathBuf {
     directory.join(format!("log.{epoch}"))
 }
 
-/// Whether a file of this name is that of a run.
+/// Returns whether `name` is the file name of a run's log.
 pub fn is_log(name: &OsStr) -> bool {
     name.to_str().is_some_and(|name| name.starts_with("log."))
 }
 
-/// The last record of a log that ends with a whole one.
+/// Returns the last complete record of a log.
 pub(crate) fn last_record(path: &Path) -> std::io::Result<Option<berth_wire::record::Record>> {
     file::LogFile::last_record(path)
 }
 
-/// Where the end of one run is kept.
+/// Returns the path of the file that stores a run's exit status.
 pub fn exit_path(directory: &Path, epoch: Epoch) -> PathBuf {
     directory.join(format!("exit.{epoch}.json"))
 }

@@ -17,21 +17,23 @@ pub struct Reader {
     path: PathBuf,
     file: Option<LogFile>,
     records: RecordReader,
-    /// Up to where the file was read.
+    /// Offset up to which the file has been read.
     position: u64,
-    /// `None`: what is there now is all that is wanted.
+    /// `None` if the reader stops at the current end of the log.
     watch: Option<LogWatch>,
-    /// Of one who is attached, and is to miss nothing.
+    /// Read position of an attached client, which holds back trimming so that the client misses no
+    /// output.
     place: Option<ReadPosition>,
-    /// They know of the run's end also where it could not be written down.
+    /// Reports the end of the run even if the exit file could not be written.
     readers: Readers,
-    /// No byte will be added.
+    /// The log is complete and will not grow.
     over: bool,
     finished: bool,
 }
 
 impl Reader {
-    /// The output of one run until its end, also of a run that has not begun, where nobody trims it.
+    /// Opens a run's output for reading until the run ends. The run need not have started. The
+    /// reader does not hold back trimming.
     pub async fn open(
         directory: &Path,
         epoch: Epoch,
@@ -40,7 +42,7 @@ impl Reader {
         Reader::attach(directory, epoch, from, &Readers::default()).await
     }
 
-    /// As [`Reader::open`], for one whom `readers` wait for.
+    /// Like [`Reader::open`], but registers with `readers`, so that trimming waits for this reader.
     pub async fn attach(
         directory: &Path,
         epoch: Epoch,
@@ -48,7 +50,7 @@ impl Reader {
         readers: &Readers,
     ) -> Result<Reader, OutputError> {
         let path = log_path(directory, epoch);
-        // Before the first look at the file, so that nothing falls between.
+        // Register and watch before opening the file, so that no change is missed in between.
         let (place, watch) = (readers.attach(), LogWatch::new(directory));
         let file = LogFile::open(path.clone()).await.map_err(failed(&path))?;
         let offset = match (&file, from) {
@@ -63,8 +65,8 @@ impl Reader {
         Ok(reader)
     }
 
-    /// From a border that an earlier reader had come to, until the run's end. What is trimmed away meanwhile
-    /// is left out.
+    /// Resumes at a record boundary that an earlier reader reached, and reads until the run ends.
+    /// Output that has been trimmed in the meantime is skipped.
     pub async fn open_at(
         directory: &Path,
         epoch: Epoch,
@@ -79,12 +81,13 @@ impl Reader {
         Ok(reader)
     }
 
-    /// Border of the record that comes next.
+    /// Returns the offset of the next record.
     pub fn offset(&self) -> u64 {
         self.records.offset()
     }
 
-    /// From `offset`, a border, to what is there now, or with a watch to the run's end.
+    /// Creates a reader at `offset`, which must be a record boundary. It reads to the current end
+    /// of the log, or with a `watch` until the run ends.
     pub(super) fn starting_at(
         directory: &Path,
         epoch: Epoch,
@@ -107,13 +110,13 @@ impl Reader {
         }
     }
 
-    /// Ends at the latest when these know that the run did.
+    /// Makes the reader stop at the latest when `readers` reports that the run has ended.
     pub(super) fn end_with(&mut self, readers: &Readers) {
         self.readers = readers.clone();
     }
 
-    /// The next piece; `None` once the run has ended and everything was given. After an error comes `None`.
-    /// May be dropped while it waits, and called again.
+    /// Returns the next chunk. Returns `None` once the run has ended and all output was returned,
+    /// and after an error. Cancel safe.
     pub async fn next(&mut self) -> Option<Result<OutputChunk, OutputError>> {
         while !self.finished {
             let next = if self.over { self.records.last() } else { self.records.next() };
@@ -161,13 +164,15 @@ impl Reader {
         (first > offset).then_some(first)
     }
 
-    /// Reads on, or waits until there may be more, or finds that there never will be.
+    /// Reads more data, waits until more data may be available, or detects that the log is
+    /// complete.
     async fn more(&mut self) -> io::Result<()> {
         if self.fill().await? {
             return Ok(());
         }
         if self.watch.is_none() {
-            // What looks like damage while the run goes on may be a write about to be repeated.
+            // While the run is active, apparent corruption may be a torn write that is about to be
+            // repeated.
             self.over = self.run_is_over().await?;
             self.finished = !self.over;
             return Ok(());
@@ -175,7 +180,8 @@ impl Reader {
         if let (Some(file), Some(watch)) = (&self.file, &mut self.watch) {
             watch.watch_file(&self.path);
             let removed = file.shape().await?.removed;
-            // The end is written down after the last byte of output; so look once more behind it.
+            // The exit is recorded after the last byte of output, so read once more after checking
+            // for it.
             let over = removed || self.run_is_over().await?;
             if self.fill().await? {
                 return Ok(());
@@ -185,7 +191,7 @@ impl Reader {
                 return Ok(());
             }
         } else if self.run_is_over().await? {
-            // It may have begun and ended between the two looks.
+            // The run may have started and ended between the two checks.
             if !self.fill().await? {
                 self.over = true;
             }
@@ -197,7 +203,7 @@ impl Reader {
         Ok(())
     }
 
-    /// Whether there was something to read.
+    /// Reads more of the file into the record parser. Returns whether any bytes were read.
     async fn fill(&mut self) -> io::Result<bool> {
         if self.file.is_none() {
             self.file = LogFile::open(self.path.clone()).await?;
@@ -209,7 +215,8 @@ impl Reader {
         Ok(!bytes.is_empty())
     }
 
-    /// Its end is known or was written down, or the container VM was removed.
+    /// Returns whether the run is known to have ended, its exit file exists, or the container VM
+    /// was removed.
     async fn run_is_over(&self) -> io::Result<bool> {
         if self.readers.has_ended() {
             return Ok(true);
@@ -223,7 +230,7 @@ impl Reader {
     }
 }
 
-/// `None` for the record of the end.
+/// Converts a record to an output chunk. Returns `None` for the exit record.
 fn piece(record: Record) -> Option<OutputChunk> {
     let stream = match record.stream {
         Stream::Stdout => OutputStream::Stdout,

@@ -11,7 +11,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
-/// Of one run. Clones are the same.
+/// The attached clients of one run. Clones share the same state.
 #[derive(Clone, Debug, Default)]
 pub struct Readers(Arc<ReaderTable>);
 
@@ -24,7 +24,8 @@ struct ReaderTable {
 #[derive(Debug)]
 struct AttachedReader {
     place: Weak<AtomicU64>,
-    /// When it was last asked for; `None` if it never was.
+    /// The client's position at the previous call of `oldest_needed_offset`. `None` before the
+    /// first call.
     before: Option<u64>,
 }
 
@@ -33,21 +34,21 @@ struct AttachedReader {
 pub struct ReadPosition(Arc<AtomicU64>);
 
 impl ReadPosition {
-    /// To a border of records.
+    /// Advances the position to `offset`, which must be a record boundary.
     pub fn come_to(&self, offset: u64) {
         self.0.store(offset, Ordering::Relaxed);
     }
 }
 
 impl Readers {
-    /// Of a run that is over.
+    /// Creates the state for a run that has already ended.
     pub fn of_ended_run() -> Readers {
         let readers = Readers::default();
         readers.end();
         readers
     }
 
-    /// One more, who needs the log from its beginning on until it says otherwise.
+    /// Registers a client. The client needs the log from offset 0 until it advances its position.
     pub fn attach(&self) -> ReadPosition {
         let place = Arc::new(AtomicU64::new(0));
         let mut attached = self.0.attached.lock().unwrap_or_else(PoisonError::into_inner);
@@ -55,7 +56,7 @@ impl Readers {
         ReadPosition(place)
     }
 
-    /// No byte will be added to the log.
+    /// Marks the run as ended: the log will not grow any further.
     pub fn end(&self) {
         self.0.over.store(true, Ordering::Release);
     }
@@ -64,8 +65,8 @@ impl Readers {
         self.0.over.load(Ordering::Acquire)
     }
 
-    /// From where on a log of this length is needed: by those who are behind by no more than `patience`
-    /// bytes, and by those who have read on since this was last asked.
+    /// Returns the lowest offset that a client still needs in a log of `length` bytes. A client
+    /// counts if it lags by at most `max_lag` bytes, or has made progress since the previous call.
     pub fn need_from(&self, length: u64, patience: u64) -> u64 {
         let mut attached = self.0.attached.lock().unwrap_or_else(PoisonError::into_inner);
         attached.retain(|one| one.place.strong_count() > 0);

@@ -34,22 +34,23 @@ use tokio::net::{TcpStream, UdpSocket, UnixDatagram, UnixStream};
 #[doc(hidden)]
 pub use crate::compat::in_output_syslog::*;
 
-/// Between attempts to reach a server.
+/// Delay between attempts to reach a server.
 const RETRY: Duration = Duration::from_secs(2);
-/// Of these, so many after the container VM was removed.
+/// Number of failed send attempts allowed after the container VM's removal.
 const LAST_TRIES: u32 = 30;
-/// Longest line in one message; what is beyond begins the next.
+/// Maximum line length per message. The rest of a longer line starts the next message.
 const LINE_MAX: usize = 16 << 10;
 const ERROR: u8 = 3;
 const INFORMATION: u8 = 6;
 
-/// Where it is kept how far the log of one run was sent.
+/// Returns the path of the file that stores how much of a run's log has been sent.
 pub(super) fn offset_path(directory: &Path, epoch: Epoch) -> PathBuf {
     directory.join(format!("syslog.{epoch}"))
 }
 
-/// Until the run has ended and all of it was sent, or until `stop`: a line that has begun then goes in two messages.
-/// `named`: the options name the server.
+/// Forwards output until the run has ended and everything is sent, or until `stop` completes. A
+/// line that is incomplete at `stop` is split into two messages. `is_allowlisted` means that the
+/// node's options list the server.
 pub async fn forward(
     directory: PathBuf,
     epoch: Epoch,
@@ -108,7 +109,7 @@ pub async fn forward(
 struct SyslogOffset(Option<Arc<File>>);
 
 impl SyslogOffset {
-    /// With what an earlier node kept there.
+    /// Opens the offset file and returns the offset that a previous node process saved, or 0.
     async fn open(path: PathBuf) -> (SyslogOffset, u64) {
         let opened = blocking(move || {
             let mut options = File::options();
@@ -129,7 +130,7 @@ impl SyslogOffset {
 
     async fn upto(&self, offset: u64) {
         let Some(file) = self.0.clone() else { return };
-        // As long as before, whatever the number.
+        // Use a fixed width, so that each write fully overwrites the previous value.
         let text = format!("{offset:020}\n");
         if let Err(error) = blocking(move || file.write_all_at(text.as_bytes(), 0)).await {
             tracing::trace!(%error, "cannot save the syslog offset");
@@ -179,13 +180,13 @@ impl PartialLines {
     }
 }
 
-/// As the host's clock on the wall shows it.
+/// Converts a timestamp to the host's local time zone.
 fn local(time_ns: u64) -> DateTime<FixedOffset> {
     let time = DateTime::from_timestamp_nanos(i64::try_from(time_ns).unwrap_or(i64::MAX));
     time.with_timezone(&Local).fixed_offset()
 }
 
-/// One message without its end of line.
+/// Formats one syslog message, without a trailing newline.
 fn message(to: &Syslog, stream: OutputStream, time: DateTime<FixedOffset>, line: &[u8]) -> Vec<u8> {
     let severity = match stream {
         OutputStream::Stdout => INFORMATION,
@@ -226,12 +227,13 @@ struct SyslogLink {
     named: bool,
     connection: Option<Connection>,
     log: PathBuf,
-    /// Left once the log is gone.
+    /// Attempts remaining. Counts down only after the log has been deleted.
     tries: u32,
 }
 
 impl SyslogLink {
-    /// Tries until it is sent. An answer of `false` means that nobody will ask for it any more.
+    /// Retries until the message is sent. Returns `false` if it gives up because the container was
+    /// removed.
     async fn send(&mut self, message: &[u8]) -> bool {
         let mut told = false;
         loop {
@@ -272,7 +274,7 @@ async fn connect(server: &SyslogServer, named: bool) -> io::Result<Connection> {
     match server {
         SyslogServer::Udp(address) => {
             let to = *look_up(address, named).await?.first().ok_or_else(refused)?;
-            // A socket speaks one family of addresses.
+            // The local address must have the server's address family.
             let own = match to {
                 SocketAddr::V4(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
                 SocketAddr::V6(_) => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
@@ -299,7 +301,8 @@ async fn connect(server: &SyslogServer, named: bool) -> io::Result<Connection> {
     }
 }
 
-/// Without what is near, unless the options name the server.
+/// Resolves `address`. Drops this host's addresses and link-local addresses, unless the node's
+/// options list the server.
 async fn look_up(address: &str, named: bool) -> io::Result<Vec<SocketAddr>> {
     let found = tokio::net::lookup_host(address).await?;
     Ok(found.filter(|found| named || !is_host_or_link_local_address(found.ip())).collect())
@@ -359,7 +362,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_name_that_leads_to_the_host_itself_is_no_way_there() {
-        // The second is read as an address only when it is looked up.
+        // Only the resolver interprets `127.1` as an IP address.
         for server in ["localhost:514", "127.1:514"].map(str::to_owned) {
             for server in [SyslogServer::Udp(server.clone()), SyslogServer::Tcp(server)] {
                 let error = connect(&server, false).await.err().unwrap().to_string();
@@ -405,7 +408,7 @@ mod tests {
         };
         again(Readers::of_ended_run()).await;
         assert_eq!(hear(&server, 3).await, ["one", "two", "rest"]);
-        // As a node does that finds the run ended.
+        // Simulate a restarted node that finds the run already ended.
         again(Readers::of_ended_run()).await;
         writer.say(Stream::Stdout, 3, "more\n");
         again(Readers::of_ended_run()).await;

@@ -1,4 +1,4 @@
-//! Reading a run's output: whole, from a moment on, by lines, behind a torn tail.
+//! Tests of reading a run's output: in full, by time range, by line count, and after a torn write.
 
 use super::*;
 use berth_model::Timestamp;
@@ -9,7 +9,7 @@ use std::time::Duration;
 
 const LIMIT: Duration = Duration::from_secs(20);
 
-/// Writes a log as QEMU does, in pieces that need not be whole records.
+/// Writes a log as QEMU does, in chunks that need not be complete records.
 pub(super) struct Writer {
     directory: PathBuf,
     epoch: Epoch,
@@ -66,7 +66,7 @@ async fn a_run_is_read_while_it_is_written_and_ends_with_its_exit_record() {
     let directory = tempfile::tempdir().unwrap();
     let mut writer = Writer::new(directory.path(), 1);
     let mut reader = Reader::open(directory.path(), Epoch(1), OutputFrom::Start).await.unwrap();
-    // It has not begun: the reader waits.
+    // The run has not started, so the reader waits.
     let mut early = tokio::spawn(async move {
         let first = next(&mut reader).await;
         (first, reader)
@@ -137,7 +137,7 @@ async fn what_a_guest_damaged_ends_with_an_error() {
     writer.append(b"not a record at all, not at all");
     let mut reader = Reader::open(directory.path(), Epoch(1), OutputFrom::Start).await.unwrap();
     assert_eq!(next(&mut reader).await.as_deref(), Some("one"));
-    // Until the run has ended it could be a write that a full disk tore.
+    // Until the run ends, the garbage could be a write torn by a full disk.
     writer.end();
     assert!(matches!(reader.next().await, Some(Err(OutputError::Damaged { .. }))));
     assert!(reader.next().await.is_none());
@@ -264,7 +264,7 @@ fn line(number: u64) -> String {
     format!("line {number} {}\n", "x".repeat(1000))
 }
 
-/// Somewhat over a million bytes.
+/// Writes a little over one million bytes of output.
 fn long_log(writer: &mut Writer) {
     for number in 1..=1000 {
         writer.say(Stream::Stdout, number, &line(number));
@@ -282,14 +282,14 @@ async fn nothing_is_trimmed_away_under_one_who_is_attached_unless_it_stops_readi
     for number in 1..=2 {
         assert_eq!(next(&mut slow).await, Some(line(number)));
         let extent = trim(&log, 100_000, 200_000, &readers).unwrap();
-        // Who is attached later begins where this one is.
+        // A client that attaches later starts at the slow reader's position.
         let mut late = Reader::open(path, Epoch(1), OutputFrom::Start).await.unwrap();
         assert_eq!(next(&mut late).await, Some(line(number + 1)), "{extent:?}");
     }
     let extent = trim(&log, 100_000, 200_000, &readers).unwrap();
     assert!(extent.length - extent.begins <= 100_000, "{extent:?}");
     let mut missed = slow.next().await;
-    // What was read ahead is still there.
+    // The reader first returns the output that it had already buffered.
     while matches!(missed, Some(Ok(_))) {
         missed = slow.next().await;
     }
@@ -308,7 +308,7 @@ async fn what_is_trimmed_away_is_gone_for_logs_and_left_out_by_whoever_reads_on_
     long_log(&mut writer);
     let log = log_path(directory.path(), Epoch(1));
     let extent = trim(&log, 100_000, 100_000, &readers).unwrap();
-    // Whole records of a little more than 1,000 bytes.
+    // Trimming keeps complete records, each a little over 1,000 bytes.
     assert!((98_900..=100_000).contains(&(extent.length - extent.begins)), "{extent:?}");
     assert_eq!(trim(&log, 100_000, 100_000, &readers).unwrap(), extent, "once is enough");
     let kept = logs(directory.path(), |_| {}).await;

@@ -16,20 +16,21 @@ use std::io;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::Path;
 
-/// Runs whose output is kept, however little they said: one that is restarted for ever leaves files.
+/// Maximum number of runs whose output is kept, regardless of size. Otherwise a container in a
+/// restart loop would accumulate files.
 const RUNS_MAX: usize = 256;
 const BLOCK: u64 = 512;
 
 /// The range of a log that still holds data.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LogExtent {
-    /// Border of the first record that is kept.
+    /// Offset of the first retained record.
     pub begins: u64,
     pub length: u64,
 }
 
-/// Lets go of the oldest output of a run beyond `most` bytes that `readers` do not need, see
-/// [`Readers::need_from`].
+/// Discards a run's oldest output beyond `max_bytes`, except output that `readers` still need. See
+/// [`Readers::oldest_needed_offset`].
 pub fn trim(log: &Path, most: u64, patience: u64, readers: &Readers) -> io::Result<LogExtent> {
     let file = File::options().read(true).write(true).open(log)?;
     let length = file.metadata()?.len();
@@ -49,19 +50,20 @@ pub fn trim(log: &Path, most: u64, patience: u64, readers: &Readers) -> io::Resu
     }
 }
 
-/// Where the first record lies that is still there.
+/// Returns the offset of the first record that has not been trimmed.
 pub(super) fn first_record_boundary(file: &File) -> io::Result<u64> {
     let mut first = [0];
-    // No record begins with a zero.
+    // No record begins with a zero byte, so a leading zero indicates a hole.
     if file.read_at(&mut first, 0)? == 0 || first != [0] {
         return Ok(0);
     }
-    // A hole may end within the file's first block, which then counts as data.
+    // A hole may end inside the file's first block, which `SEEK_DATA` then reports as data.
     let data = seek(file, SeekFrom::Data(0)).unwrap_or(0).max(1);
     file::next_record_boundary(file, data)
 }
 
-/// Removes what earlier runs than `run` left, oldest first, until the rest is no more than `most` bytes.
+/// Deletes the files of runs before `run`, oldest first, until their remaining logs total at most
+/// `max_bytes`.
 pub fn forget_runs(directory: &Path, run: Epoch, most: u64) -> io::Result<()> {
     let mut kept = 0;
     for (age, epoch) in runs(directory, run)?.into_iter().rev().enumerate() {
@@ -87,7 +89,7 @@ pub fn forget_runs(directory: &Path, run: Epoch, most: u64) -> io::Result<()> {
     Ok(())
 }
 
-/// Runs that have a log, up to `last`, oldest first.
+/// Returns the epochs of the runs that have a log, up to `last`, oldest first.
 pub(super) fn runs(directory: &Path, last: Epoch) -> io::Result<Vec<Epoch>> {
     let mut epochs = Vec::new();
     let entries = match std::fs::read_dir(directory) {

@@ -9,9 +9,9 @@ use std::path::Path;
 use std::time::Duration;
 use tokio::io::unix::AsyncFd;
 
-/// With inotify: how late what it missed is seen at most.
+/// Wait timeout with inotify. It bounds the delay in noticing a change that inotify missed.
 const SAFETY: Duration = Duration::from_secs(1);
-/// Without: how often is looked.
+/// Polling interval without inotify.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A watch on one log file.
@@ -22,7 +22,7 @@ pub struct LogWatch {
 }
 
 impl LogWatch {
-    /// Watches for files that come into `directory`: the log, and the record of the run's end.
+    /// Watches `directory` for new files: the log and the run's exit file.
     pub fn new(directory: &Path) -> LogWatch {
         let flags = inotify::CreateFlags::NONBLOCK | inotify::CreateFlags::CLOEXEC;
         let events = inotify::init(flags).ok().filter(|events| {
@@ -35,7 +35,7 @@ impl LogWatch {
         LogWatch { events, watches_file: false }
     }
 
-    /// Watches for growth of the log, once it is there.
+    /// Starts watching the log for growth. Call this once the file exists.
     pub fn watch_file(&mut self, path: &Path) {
         if self.watches_file {
             return;
@@ -46,7 +46,7 @@ impl LogWatch {
         }
     }
 
-    /// Something may have changed since the last call, or some time went by.
+    /// Waits until the log may have changed since the last call, or until a timeout.
     pub async fn changed(&mut self) {
         let Some(events) = &self.events else {
             tokio::time::sleep(POLL_INTERVAL).await;

@@ -10,7 +10,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-/// Why a node cannot run.
+/// An error that prevents the node from running.
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
     #[error(transparent)]

@@ -19,7 +19,8 @@ use berth_node_hypervisor::{Hypervisor, LaunchError};
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// What confines hypervisors here; a simulated one has no process to confine.
+/// Creates the confiner for hypervisor processes. The simulated hypervisor has no processes to
+/// confine.
 pub(super) async fn confiner(
     settings: &Settings,
     metrics: &NodeMetrics,
@@ -85,7 +86,7 @@ pub(super) async fn hypervisor(
 fn clones(settings: &Settings, metrics: CloneMetrics) -> ClonesOptions {
     let CloneOptions { enabled, idle, most, templates_directory } = settings.clones.clone();
     let default = || settings.state_directory.join("templates");
-    // What a container VM is that names nothing, on a cluster that nobody changed.
+    // The demand of a container VM with no explicit resources, on a cluster with default settings.
     let usual = Demand { memory: EndpointDefaults::default().memory, ..Demand::default() };
     ClonesOptions {
         templates: templates_directory.unwrap_or_else(default),
@@ -101,7 +102,8 @@ fn clones(settings: &Settings, metrics: CloneMetrics) -> ClonesOptions {
     }
 }
 
-/// Gets ready for what the hosts run whose leases this one watches.
+/// Prepares the hypervisor for the kinds of VM that run on the hosts whose leases this node
+/// watches.
 pub(super) async fn expect_machines(
     mut contact: watch::Receiver<LeaderContact>,
     hypervisor: Arc<dyn Hypervisor>,

@@ -37,17 +37,17 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// How often the host is looked at anew.
+/// Interval between collections of the host facts.
 const FACTS_PERIOD: Duration = Duration::from_secs(10);
 
-/// Runs until `shutdown` answers. Call it inside an actix system.
+/// Runs the node until `shutdown` completes. Call it inside an actix system.
 pub async fn run(options: Options, shutdown: impl Future<Output = ()>) -> Result<(), NodeError> {
     let settings = options.validate()?;
     let tls = Tls::load(&settings.tls)?;
     run_with(settings, tls, shutdown).await
 }
 
-/// As [`run`], with a certificate that the caller has loaded and may renew.
+/// Like [`run`], but with a certificate that the caller has loaded and may renew.
 pub async fn run_with(
     settings: Settings,
     tls: Tls,
@@ -76,17 +76,17 @@ pub async fn run_with(
     tracing::info!(host = %settings.host, name, metrics = %address, "node starting");
 
     let (mut registrar, datastores) = Registrar::new(&settings);
-    // Before anything is adopted: runs lie on datastores.
+    // Survey the datastores before adopting any run, because runs are stored on datastores.
     let registrar = blocking(move || {
         registrar.survey();
         registrar
     })
     .await;
     let heard = known_schedulers(&settings.state_directory);
-    // Before the cell says anything, the configuration does.
+    // Use the configured schedulers until the cell has sent its own list.
     let told = heard.as_ref().map_or(&settings.schedulers, |heard| &heard.addresses);
     let schedulers = watch::Sender::new(told.keys().copied().collect());
-    // Before machines are made ahead, and before any is adopted.
+    // Set up networking before spare VMs are started and before any VM is adopted.
     let networks = open_networks(&settings).await;
     networks.close_off(&settings.closed);
     networks.close(told);
@@ -137,7 +137,7 @@ pub async fn run_with(
         backups,
         passages,
     };
-    // A thread of their own: what encrypts an archive must not keep a heartbeat waiting.
+    // Streams get their own thread, so that encrypting an archive cannot delay a heartbeat.
     let streams = actix_rt::Arbiter::new();
     streams.spawn(streams::serve(listener, around));
 
@@ -152,7 +152,7 @@ pub async fn run_with(
         networks: networks.clone(),
         guard: guard.clone(),
     };
-    // Else the cell would take this host for one that knows no networks.
+    // Wait for the switch first, or the cell would treat this host as having no network support.
     networks.introduced().await;
     let mut labelled = settings.clone();
     labelled.labels.extend(hypervisor.cpu_labels());
@@ -195,7 +195,8 @@ pub async fn run_with(
     Ok(())
 }
 
-/// Answers where the session is to show its contact, and what keeper and locks say.
+/// Starts the keeper client and the connectivity check. Returns the channel on which the session
+/// publishes its leader contact, and the fencing status from the keeper and the lock probes.
 fn connect_keeper(
     settings: &Settings,
     agent: &actix::Addr<Agent>,
@@ -232,7 +233,7 @@ async fn open_networks(settings: &Settings) -> Networks {
     blocking(move || Networks::open(&run_directory, way_out)).await
 }
 
-/// Without them the configured ones have to do.
+/// Loads the saved scheduler list. Without it, the node falls back to the configured schedulers.
 fn known_schedulers(state_directory: &Path) -> Option<Schedulers> {
     session::SCHEDULERS.load(state_directory).unwrap_or_else(|error| {
         tracing::warn!(%error, "cannot read the saved scheduler addresses");
@@ -248,7 +249,7 @@ fn check_identity(found: &Identity, host: HostId) -> Result<(), NodeError> {
     Err(NodeError::Identity { found: found.clone(), expected })
 }
 
-/// Two nodes with one run directory would both adopt what runs.
+/// Locks the run directory. Two nodes that shared it would both adopt the running VMs.
 fn lock(run_directory: &Path) -> Result<fs::File, NodeError> {
     let path = run_directory.join("node.lock");
     let failed = |source| NodeError::Directory { path: path.clone(), source };
@@ -265,7 +266,7 @@ fn lock(run_directory: &Path) -> Result<fs::File, NodeError> {
     }
 }
 
-/// What a killed node of this host left half made or half deleted.
+/// Removes files that a killed node of this host left partially created or partially deleted.
 async fn sweep(datastores: &ReachedReader, host: HostId) {
     let reached: Arc<Reached> = datastores.borrow().clone();
     blocking(move || {
@@ -287,7 +288,7 @@ async fn sweep(datastores: &ReachedReader, host: HostId) {
     .await;
 }
 
-/// The listener, and what schedulers are told to dial.
+/// Binds the stream listener. Returns it with the address to advertise to schedulers.
 fn listen(settings: &Settings) -> Result<(TcpListener, String), NodeError> {
     let address = settings.stream_listen;
     let failed = |source| NodeError::Streams { address, source };
@@ -319,7 +320,7 @@ async fn keep_gathering(
     loop {
         tokio::select! {
             _ = clock.tick() => {}
-            // The cell has no networks until it hears of that.
+            // Report a new switch address at once, because the cell's networks depend on it.
             () = networks.moved(address) => {}
             () = guard.changed() => {}
         }
@@ -328,7 +329,8 @@ async fn keep_gathering(
         (gatherer, facts) = gather(gatherer).await;
         match facts {
             Ok(facts) => {
-                // A full mailbox is emptied long before the next look.
+                // If the mailbox is full, drop these facts. It will have drained by the next
+                // collection.
                 session.post(FactsGathered(Box::new(facts)));
             }
             Err(error) => tracing::error!(%error, "cannot collect host facts"),
@@ -336,13 +338,13 @@ async fn keep_gathering(
     }
 }
 
-/// Off the actors' threads. What panics there is a bug that must not be passed over.
+/// Runs `work` on the blocking thread pool. A panic in `work` is a bug, so it is propagated.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     match tokio::task::spawn_blocking(work).await {
         Ok(done) => done,
         Err(error) => match error.try_into_panic() {
             Ok(panic) => std::panic::resume_unwind(panic),
-            // Only a runtime that is shutting down cancels, and it drops us too.
+            // Only a runtime shutdown cancels the task, and that also drops this future.
             Err(_) => std::future::pending().await,
         },
     }

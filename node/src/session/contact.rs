@@ -17,11 +17,11 @@ pub const TERMS: StateFile<WatchTerms> = StateFile::new("terms", Format(0x4e07))
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LeaderContact {
     pub has_leader: bool,
-    /// Of this session.
+    /// The leases that the leader of the current session wants watched.
     pub watch: Option<Arc<LeaseWatch>>,
-    /// Of the last one that had any, under whichever node process.
+    /// The most recently received terms. They survive the end of a session and a node restart.
     pub terms: Option<WatchTerms>,
-    /// Those that the cell told of, and those that are configured.
+    /// Addresses of the schedulers that the cell listed, followed by the configured schedulers.
     pub schedulers: Vec<SocketAddr>,
 }
 
@@ -39,7 +39,7 @@ pub struct WatchTerms {
 pub struct SendObservations(pub FromNode);
 
 impl Session {
-    /// After each change of state.
+    /// Publishes the current [`LeaderContact`]. Called after every state change.
     pub(super) fn show_contact(&self) {
         let has_leader = matches!(self.state, SessionState::Registered { .. });
         let told = self.around.heard.iter().flat_map(|heard| heard.addresses.values());

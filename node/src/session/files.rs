@@ -1,4 +1,4 @@
-//! The files in which a node remembers its session across restarts.
+//! The files that store a node's session state across restarts.
 
 use super::generation_check::GenerationFloor;
 use berth_model::session::Schedulers;

@@ -28,31 +28,32 @@ pub struct GenerationFloor {
 pub struct GenerationCheck {
     floor: Option<GenerationFloor>,
     held: Option<Assignment>,
-    /// What runs here is yet to be told.
+    /// The roll call answer has not been committed yet.
     untold: bool,
 }
 
 /// The result of checking a leader's welcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WelcomeOutcome {
-    /// By the cell as it was.
+    /// The leader's cell and incarnation already know this host's runs.
     Known,
-    /// By one that has to be told first what runs here.
+    /// The leader needs a roll call answer before its assignments can be applied.
     Anew,
-    /// By a past life of the cell: whatever it says must not be done.
+    /// The leader belongs to an earlier incarnation of the cell, so its assignments must not be
+    /// applied.
     Past,
 }
 
 /// The result of checking an assignment.
 #[derive(Debug, PartialEq, Eq)]
 pub enum AssignmentVerdict {
-    /// This is the assignment now.
+    /// The update is accepted. Holds the resulting assignment.
     Obey(Assignment),
-    /// Said by a leader that is none any more.
+    /// The update is older than the floor, so it came from a deposed leader.
     Older { floor: Generation },
-    /// Ask for the whole.
+    /// The update does not match the current assignment. Request the full assignment.
     WholeWanted { reason: String },
-    /// The leader does not know yet what runs here.
+    /// The roll call answer has not been committed yet.
     Untold,
 }
 
@@ -65,19 +66,21 @@ impl GenerationCheck {
         self.held.as_ref().map(|assignment| assignment.generation)
     }
 
-    /// What is to be kept on disk; nothing new until what runs here was told.
+    /// Returns the floor to save on disk, or `None` while the roll call answer is uncommitted.
     pub fn floor(&self) -> Option<GenerationFloor> {
         self.floor.filter(|_| !self.untold)
     }
 
-    /// A leader welcomed us. Another cell or incarnation counts its generations anew.
+    /// Checks a leader's welcome. Generations restart from 0 in a different cell or a later
+    /// incarnation.
     pub fn welcomed(&mut self, cell: CellId, incarnation: Incarnation) -> WelcomeOutcome {
         match self.floor {
             Some(floor) if floor.cell == cell && floor.incarnation > incarnation => {
                 return WelcomeOutcome::Past;
             }
             Some(floor) if floor.cell == cell && floor.incarnation == incarnation => {}
-            // Cells of the first release began like this: a new host has nothing to tell them.
+            // Cells created by the first release started at incarnation 0. A new host has no runs
+            // to report to them.
             None if incarnation == Incarnation(0) => self.begin(cell, incarnation, false),
             Some(_) | None => self.begin(cell, incarnation, true),
         }
@@ -90,7 +93,7 @@ impl GenerationCheck {
         self.untold = untold;
     }
 
-    /// What runs here is in the cell's log.
+    /// Records that the roll call answer is in the cell's log.
     pub fn told(&mut self) {
         self.untold = false;
     }
@@ -200,7 +203,7 @@ mod tests {
         assert_eq!((obedience.held(), obedience.floor()), (None, None));
         let first = update(None, &assignment(2, &[]));
         assert_eq!(obedience.update(&first), AssignmentVerdict::Untold);
-        // A node that restarts now begins from what it had kept.
+        // A node that restarts at this point starts from its previously saved floor.
         let mut restarted = GenerationCheck::new(before);
         assert_eq!(restarted.welcomed(CELL, Incarnation(1)), WelcomeOutcome::Anew);
         obedience.told();

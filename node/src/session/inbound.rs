@@ -91,7 +91,8 @@ impl Session {
         self.save_floor();
         if std::mem::take(&mut self.too_early) {
             let reason = "the roll call had to be answered first".to_owned();
-            // The leader has it: a new host need not wait for a beat.
+            // The leader already has the assignment, so request it at once instead of at the next
+            // heartbeat.
             if !self.send(FromNode::WholeWanted { reason: reason.clone() }) {
                 self.whole_wanted = Some(reason);
             }
@@ -138,7 +139,8 @@ impl Session {
         }
     }
 
-    /// The cell's schedulers changed, or whom they let in, or this node was away.
+    /// Applies a new scheduler list. The leader sends it when the schedulers or the revocations
+    /// change, or after this node was disconnected.
     fn learn(&mut self, schedulers: Schedulers) {
         if self.around.heard.as_ref().is_some_and(|heard| !schedulers.follows(heard)) {
             return;

@@ -22,12 +22,12 @@ use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::sync::mpsc;
 
-/// Messages on their way to the socket.
+/// Capacity of the queue of outgoing messages.
 const QUEUE: usize = 64;
 const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
-/// What a scheduler is given to answer before the next one is dialled, too.
+/// Time that a scheduler has to respond before the next scheduler is dialled in parallel.
 const HEAD_START: Duration = Duration::from_millis(250);
-/// A scheduler that takes nothing for so long is given up.
+/// The connection is dropped if a write to the scheduler blocks for this long.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) async fn serve(
@@ -55,14 +55,15 @@ pub(super) async fn serve(
             }
         }
     };
-    // It fails only if the actor is gone, and then there is nobody to tell.
+    // This fails only if the actor has stopped, in which case no notification is needed.
     let _ =
         session.send(ConnectionEvent { attempt, what: ConnectionEventKind::Ended(reason) }).await;
 }
 
-/// The first that answers. One that swallows what is sent holds nobody up, and one that refuses is
-/// dialled again within a second: a scheduler that comes back is found by then, however many others
-/// are gone. A leader that calls the roll counts on that, see its `ROLL_CALL_TIMEOUT`.
+/// Returns a connection to the first replica that responds. A replica that drops packets does not
+/// delay the others. A replica that refuses the connection is redialled within a second, so a
+/// restarted scheduler is found that quickly however many others are down. The leader's
+/// `ROLL_CALL_TIMEOUT` relies on this.
 async fn dial(
     tls: &Tls,
     replicas: &[(u64, SocketAddr)],
@@ -138,7 +139,7 @@ async fn write(mut sender: LinkSender, mut messages: mpsc::Receiver<FromNode>) -
             Err(_) => return "timed out sending to the scheduler".into(),
         }
     }
-    // The actor has moved on; whether the other side hears a proper end changes nothing.
+    // The actor has abandoned this connection, so a failure to close it cleanly does not matter.
     let _ = tokio::time::timeout(WRITE_TIMEOUT, sender.close()).await;
     "closed by this node".into()
 }

@@ -58,31 +58,31 @@ pub use crate::compat::in_session::*;
 
 const MAILBOX: usize = 1024;
 const HEARTBEAT: Duration = Duration::from_secs(1);
-/// From registering to the welcome; a replica that takes longer is left for the next.
+/// Timeout from registration to the leader's welcome. After it, the node tries the next replica.
 const WELCOME_TIMEOUT: Duration = Duration::from_secs(10);
-/// A report that is not kept by then is sent again on the same link.
+/// Number of heartbeats after which an uncommitted report is resent on the same connection.
 const REPORT_TIMEOUT_BEATS: u32 = 10;
 
 /// The parts of the node that the session depends on.
 pub struct SessionContext {
     pub tls: Tls,
-    /// Configured ones. Where all of them are, the cell tells.
+    /// The configured schedulers. The cell later sends the complete list.
     pub seeds: BTreeMap<u64, SocketAddr>,
     pub state_directory: PathBuf,
     pub floor: Option<GenerationFloor>,
-    /// What the cell told last.
+    /// The scheduler list most recently received from the cell.
     pub heard: Option<Schedulers>,
-    /// Is told which replicas are the cell's schedulers, whenever the cell says so.
+    /// Publishes the replica IDs of the cell's schedulers whenever the cell sends them.
     pub schedulers: watch::Sender<BTreeSet<u64>>,
-    /// Is told whether there is a leader, and what it wants watched.
+    /// Publishes whether there is a leader, and which leases the leader wants watched.
     pub contact: watch::Sender<LeaderContact>,
     pub agent: Mailbox<AgentOrders>,
-    /// Are told who is where, and which schedulers there are.
+    /// Receives the network directory and the schedulers' addresses.
     pub networks: Networks,
     pub metrics: NodeMetrics,
 }
 
-/// From the agent: facts to report.
+/// Facts from the agent, to be reported to the leader.
 #[derive(Debug, Message)]
 #[rtype(result = "()")]
 pub struct Report(pub Vec<Fact>);
@@ -111,24 +111,25 @@ pub(crate) enum ConnectionEventKind {
 pub struct Session {
     around: SessionContext,
     facts: HostFacts,
-    /// What the scheduler at the other end was told of them.
+    /// The host facts last sent to the connected scheduler.
     told: Option<HostFacts>,
     route: DialSchedule,
     obedience: GenerationCheck,
     outbox: Outbox,
     state: SessionState,
-    /// Counts connections.
+    /// Sequence number of the current connection attempt.
     attempt: u64,
     files: Option<SessionFiles>,
     untold: PendingOrders,
-    /// Whether this session has had an assignment.
+    /// Whether an assignment has been applied in this session.
     assigned: bool,
     beats_without_keep: u32,
-    /// Why the whole is asked for at the next beat: a new leader may have to catch up first.
+    /// Reason for requesting the full assignment at the next heartbeat. The delay gives a new
+    /// leader time to catch up.
     whole_wanted: Option<String>,
-    /// Number of the fact that ends what was told of all that runs here.
+    /// Sequence number of the last fact of the roll call answer.
     roll: Option<u64>,
-    /// An assignment came before that was kept, and was not taken.
+    /// An assignment arrived before the roll call answer was committed, and was ignored.
     too_early: bool,
 }
 
@@ -140,7 +141,7 @@ struct SessionFiles {
 }
 
 impl Session {
-    /// Starts on the current arbiter; `facts` are what it registers with.
+    /// Starts the session on the current arbiter. The node registers with `facts`.
     pub fn start(around: SessionContext, facts: HostFacts) -> Addr<Session> {
         let first = usize::from(around.tls.identity().id.bytes().fold(0_u8, u8::wrapping_add));
         let mut route = DialSchedule::new(&around.seeds, first);
@@ -194,7 +195,7 @@ impl Session {
         actix_rt::spawn(link::serve(tls, attempt.replicas, number, session, metrics));
     }
 
-    /// The connection is over, or of no use.
+    /// Abandons a closed or unusable connection and dials again.
     fn lose(&mut self, reason: &str, context: &mut Context<Self>) {
         if matches!(self.state, SessionState::Registered { .. }) {
             tracing::warn!(reason, "session lost");
@@ -227,7 +228,8 @@ impl Session {
         self.untold.tell(&self.around.agent, orders);
     }
 
-    /// Sends what may go; what does not fit the link's queue goes after the next keep or beat.
+    /// Sends pending reports. Reports that do not fit in the connection's queue wait for the next
+    /// acknowledgement or heartbeat.
     fn report(&mut self) {
         while let SessionState::Registered { link, .. } = &self.state {
             let Ok(permit) = link.try_reserve() else {
@@ -242,7 +244,8 @@ impl Session {
         self.around.metrics.reports_pending.set(pending);
     }
 
-    /// Facts that do not fit the link's queue are told at the next beat.
+    /// Sends the host facts if they changed. If the connection's queue is full, the next heartbeat
+    /// retries.
     fn send_host_facts(&mut self) {
         if self.told.as_ref() != Some(&self.facts)
             && self.send(FromNode::Facts(Box::new(self.facts.clone())))
@@ -251,7 +254,8 @@ impl Session {
         }
     }
 
-    /// A full queue means that the link stands still; its own timeout ends it.
+    /// Returns whether the message was queued. A full queue means that the connection has stalled,
+    /// and its write timeout will close it.
     fn send(&self, message: FromNode) -> bool {
         match &self.state {
             SessionState::Registered { link, .. } => link.try_send(message).is_ok(),
@@ -262,8 +266,9 @@ impl Session {
     }
 
     fn send_heartbeat(&mut self, context: &mut Context<Self>) {
-        // An interval would make up for the beats that a stall of this node cost, all at once, and the
-        // leader would count as silent for not answering them.
+        // Reschedule instead of using an interval. After a stall of this node, an interval would
+        // fire all missed heartbeats at once, and the leader would appear unresponsive for not
+        // answering them.
         context.run_later(HEARTBEAT, Self::send_heartbeat);
         self.untold.tell_again(&self.around.agent);
         self.send_host_facts();
@@ -272,7 +277,8 @@ impl Session {
         }
         if let SessionState::Registered { link, sequence, answered, patience } = &mut self.state {
             if sequence.saturating_sub(*answered) >= *patience {
-                // It may be frozen, or cut off; then no error would ever come.
+                // The leader may be frozen or partitioned, in which case the connection would never
+                // report an error.
                 return self.lose("the leader is unresponsive", context);
             }
             *sequence += 1;

@@ -9,11 +9,13 @@ use std::sync::Arc;
 #[derive(Clone, Debug, Message)]
 #[rtype(result = "()")]
 pub enum AgentOrders {
-    /// Make it so. `first` of a session: what was reported before may be reported again.
+    /// Apply this assignment. `first` marks the first assignment of a session, after which earlier
+    /// facts may be reported again.
     Obey { assignment: Arc<Assignment>, first: bool },
-    /// No leader speaks to us: start and stop nothing.
+    /// The node has no leader. The agent must not start or stop any VM.
     SessionLost,
-    /// The leader does not know what runs here: tell it all, and touch nothing.
+    /// The leader does not know this host's runs. The agent must report all of them and change
+    /// nothing.
     AnswerRoll,
 }
 
@@ -22,7 +24,8 @@ pub enum AgentOrders {
 pub(super) struct PendingOrders(Option<AgentOrders>);
 
 impl PendingOrders {
-    /// What the agent missed is said again at the next beat; of two assignments the newer counts.
+    /// Sends orders to the agent. If its mailbox is full, they are retried at the next heartbeat,
+    /// and newer orders replace them.
     pub fn tell(&mut self, agent: &Mailbox<AgentOrders>, orders: AgentOrders) {
         let missed_first = match &self.0 {
             Some(AgentOrders::Obey { first, .. }) => *first,

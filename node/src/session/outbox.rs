@@ -9,31 +9,32 @@
 use berth_model::report::{Fact, Report};
 use std::collections::VecDeque;
 
-/// Reports sent and not yet acknowledged.
+/// Maximum number of reports that are sent but not yet acknowledged.
 const UNDER_WAY_MAX: usize = 16;
-/// Facts of one report.
+/// Maximum number of facts per report.
 const FACTS_MAX: usize = 256;
 
 #[derive(Debug, Default)]
 pub struct Outbox {
-    /// Facts from number `kept + 1` on.
+    /// Uncommitted facts, starting at number `committed + 1`.
     pending: VecDeque<Fact>,
-    /// Number of the last fact that is in the log.
+    /// Number of the last fact that is committed to the log.
     kept: u64,
-    /// How many of `pending` were sent in this session.
+    /// Number of facts in `pending` that were sent in this session.
     sent: usize,
-    /// Last numbers of the reports under way, oldest first.
+    /// Number of the last fact of each in-flight report, oldest first.
     under_way: VecDeque<u64>,
 }
 
 impl Outbox {
-    /// Answers the number of the last fact.
+    /// Queues the facts and returns the number of the last queued fact.
     pub fn post(&mut self, facts: impl IntoIterator<Item = Fact>) -> u64 {
         self.pending.extend(facts);
         self.kept + self.pending.len() as u64
     }
 
-    /// The next report to send, if one may go now. It counts as sent.
+    /// Returns the next report and marks it as sent. `None` if there are no unsent facts or too
+    /// many reports are in flight.
     pub fn next_report(&mut self) -> Option<Report> {
         if self.under_way.len() >= UNDER_WAY_MAX || self.sent >= self.pending.len() {
             return None;
@@ -52,10 +53,11 @@ impl Outbox {
         Some(Report { last, facts })
     }
 
-    /// Everything up to `last` is in the log. Answers how many facts that settles.
+    /// Records that all facts up to `last` are committed. Returns the number of newly committed
+    /// facts.
     pub fn keep(&mut self, last: u64) -> usize {
         let newly = usize::try_from(last.saturating_sub(self.kept)).unwrap_or(usize::MAX);
-        // A number that was never sent is the peer's mistake; nothing is dropped for it.
+        // Acknowledging a fact that was never sent is a peer error, so ignore it.
         if newly > self.sent {
             return 0;
         }
@@ -68,7 +70,8 @@ impl Outbox {
         newly
     }
 
-    /// A new session: what was under way in the last one may have been lost with it.
+    /// Marks all pending facts as unsent, because in-flight reports may have been lost with the
+    /// previous session.
     pub fn rewind(&mut self) {
         self.sent = 0;
         self.under_way.clear();
@@ -124,9 +127,10 @@ mod tests {
     enum Event {
         Post(u8),
         Send,
-        /// The oldest report under way reaches the log, and that is heard.
+        /// The oldest in-flight report is committed and acknowledged.
         Kept,
-        /// It reaches the log, but the session breaks before that is heard.
+        /// The oldest in-flight report is committed, but the session breaks before the
+        /// acknowledgement arrives.
         KeptUnheard,
         Broken,
     }
@@ -143,7 +147,8 @@ mod tests {
             let (mut outbox, mut posted) = (Outbox::default(), 0_u64);
             let mut wire: VecDeque<Report> = VecDeque::new();
             let mut log: Vec<Fact> = Vec::new();
-            // Repeats are harmless, gaps are not: the log takes what is new of a report.
+            // Duplicates are harmless, but gaps are not. The log appends only the new facts of a
+            // report.
             let take = |log: &mut Vec<Fact>, report: &Report| {
                 let first = report.last - report.facts.len() as u64;
                 assert!(first <= log.len() as u64, "gap before {report:?}");

@@ -22,31 +22,33 @@ pub const LONGEST_WAIT: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub struct DialSchedule {
     configured: Vec<(u64, SocketAddr)>,
-    /// Those of which the cell told; before it does, the configured ones.
+    /// The replicas that the cell listed, or the configured replicas until the cell sends a list.
     replicas: Vec<(u64, SocketAddr)>,
-    /// All of them and the other configured ones; whose turn it is comes first.
+    /// Dialling order: `replicas`, plus the configured replicas that are not among them. The first
+    /// entry is dialled first.
     order: Vec<(u64, SocketAddr)>,
-    /// Position of the replica that is dialled first while none has been a leader.
+    /// Index of the replica to dial first, until the first session is established.
     start: usize,
     named: Option<u64>,
-    /// Whether the last attempt was at a named leader.
+    /// Whether the last attempt followed a leader hint.
     followed: bool,
-    /// The leader whose session broke last.
+    /// The leader of the most recent session.
     lost: Option<u64>,
-    /// Since the last welcome.
+    /// Number of attempts since the last welcome.
     attempts: usize,
 }
 
 /// The replicas to dial next, and the delay before dialling.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DialAttempt {
-    /// Never empty.
+    /// The replicas in dialling order. Never empty.
     pub replicas: Vec<(u64, SocketAddr)>,
     pub wait: Duration,
 }
 
 impl DialSchedule {
-    /// `start` spreads many nodes over the replicas. There is at least one replica.
+    /// Creates a schedule for at least one replica. `start` selects the first replica to dial,
+    /// which spreads nodes over the replicas.
     pub fn new(replicas: &BTreeMap<u64, SocketAddr>, start: usize) -> DialSchedule {
         let replicas: Vec<_> = replicas.iter().map(|(id, address)| (*id, *address)).collect();
         assert!(!replicas.is_empty(), "options name at least one scheduler");
@@ -64,7 +66,7 @@ impl DialSchedule {
         route
     }
 
-    /// The cell says where its replicas are; returns whether that is new.
+    /// Replaces the replica addresses with the cell's list. Returns whether they changed.
     pub fn learn(&mut self, addresses: &BTreeMap<u64, SocketAddr>) -> bool {
         let replicas: Vec<_> = addresses.iter().map(|(id, address)| (*id, *address)).collect();
         if replicas.is_empty() || replicas == self.replicas {
@@ -95,7 +97,8 @@ impl DialSchedule {
         DialAttempt { replicas, wait }
     }
 
-    /// One of those that were dialled. Where all were, the next attempt begins behind it.
+    /// Records that `replica` responded. If all replicas were dialled, the next attempt starts with
+    /// the replica after it.
     pub fn answered(&mut self, replica: u64) {
         let position = self.order.iter().position(|(id, _)| *id == replica);
         if let Some(position) = position.filter(|_| !self.followed) {
@@ -103,13 +106,14 @@ impl DialSchedule {
         }
     }
 
-    /// A follower answered; it may know the leader.
+    /// Records a redirect from a follower, with the follower's leader hint if it has one.
     pub fn redirected(&mut self, leader: Option<u64>) {
         let believed = self.attempts > self.replicas.len();
         self.named = leader.filter(|leader| believed || self.lost != Some(*leader));
     }
 
-    /// This replica is the leader. When its session breaks the others are asked first.
+    /// Records that `replica` is the leader. When its session breaks, the other replicas are
+    /// dialled first.
     pub fn welcomed(&mut self, replica: u64) {
         self.attempts = 0;
         self.lost = Some(replica);
@@ -134,7 +138,7 @@ mod tests {
         DialSchedule::new(&(1..=3).map(|id| (id, address(id))).collect(), 0)
     }
 
-    /// The next attempt, answered by the replica that is dialled first.
+    /// Makes the next attempt and lets the first dialled replica respond.
     fn answer(route: &mut DialSchedule) -> (u64, SocketAddr, Duration) {
         let DialAttempt { replicas, wait } = route.next_attempt();
         let (replica, address) = replicas[0];
@@ -191,7 +195,7 @@ mod tests {
         assert!(attempts[..6].iter().all(|(.., wait)| wait.is_zero()));
         route.redirected(Some(5));
         assert_eq!(answer(&mut route).1, address(5));
-        // One that moved is found under both addresses, the new one first.
+        // A replica that moved is dialled at both addresses, the new address first.
         let moved = BTreeMap::from([(3, address(9))]);
         assert!(route.learn(&moved));
         let ports = route.next_attempt().replicas;
@@ -221,7 +225,7 @@ mod tests {
             let (replica, _, wait) = answer(&mut route);
             assert!(wait.is_zero());
             dialled.push(replica);
-            // They have not noticed that it is gone.
+            // The followers have not yet noticed that the leader is down.
             route.redirected(Some(2));
         }
         assert_eq!(dialled, [3, 1, 2]);

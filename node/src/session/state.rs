@@ -12,10 +12,11 @@ pub(super) enum SessionState {
     },
     Registered {
         link: mpsc::Sender<FromNode>,
-        /// Of the last heartbeat that was sent, and of the last that was answered.
+        /// Sequence number of the last heartbeat sent. `answered` is that of the last heartbeat
+        /// acknowledged.
         sequence: u64,
         answered: u64,
-        /// Heartbeats without an answer after which the leader counts as silent.
+        /// Number of unanswered heartbeats after which the leader counts as unresponsive.
         patience: u64,
     },
 }

@@ -1,4 +1,4 @@
-//! The session against a scheduler that the test plays, over real links.
+//! Tests of the session against a fake scheduler, over real connections.
 
 use super::*;
 use berth_model::assignment::{VmOrder, Want};
@@ -39,7 +39,7 @@ fn facts(name: &str) -> HostFacts {
     }
 }
 
-/// Plays the agent: hands on what it is told.
+/// A fake agent that forwards its orders to the test.
 struct Listener(mpsc::UnboundedSender<AgentOrders>);
 
 impl Actor for Listener {
@@ -118,12 +118,13 @@ impl Stage {
         Node { session, orders, reports }
     }
 
-    /// Waits until the node dials this replica, and hears its registration.
+    /// Waits until the node dials this replica, and returns the connection and the registered host
+    /// facts.
     async fn meet(&self, replica: usize) -> (Link, HostFacts) {
         let meeting = async {
             loop {
                 let (tcp, _) = self.listeners[replica - 1].accept().await.unwrap();
-                // One that answers late may find that the node has met another.
+                // The handshake may fail if the node has already connected to another replica.
                 if let Some(met) = self.greet(tcp).await {
                     return met;
                 }
@@ -159,7 +160,7 @@ fn tls(authority: &Authority, directory: &TempDir, role: Role, id: &str) -> Tls 
     Tls::load(&files).unwrap()
 }
 
-/// The next message that is no heartbeat.
+/// Returns the next message that is not a heartbeat.
 async fn next(link: &mut Link) -> FromNode {
     let receiving = async {
         loop {
@@ -239,7 +240,8 @@ async fn a_scheduler_that_swallows_what_is_sent_keeps_a_node_from_no_other() {
     let _node = stage.node();
     let answered = async {
         loop {
-            // Nobody says a word before all were dialled, and then the first is still waited for.
+            // No replica responds until all have been dialled. The node must then still be waiting
+            // on the first connection.
             let dialled = stage.listeners.iter().map(|listener| Box::pin(listener.accept()));
             let (first, _, others) = select_all(dialled).await;
             let _silent = join_all(others).await;
@@ -363,7 +365,7 @@ async fn a_leader_that_falls_silent_is_left_for_another() {
     let incarnation = Incarnation(0);
     let welcome = FromScheduler::Welcome { cell: CELL, incarnation, silent_after_ms: 3000 };
     link.send(&welcome).await.unwrap();
-    // Answered beats keep the session; then nothing is heard any more, and the link stands still.
+    // Acknowledge the first four heartbeats, then stop responding without closing the connection.
     let mut beats = 0;
     while let Some(FromNode::Heartbeat { sequence }) = link.receive().await.unwrap_or(None) {
         beats = sequence;
@@ -389,7 +391,7 @@ async fn a_restarted_node_finds_schedulers_that_its_configuration_does_not_know(
         FromScheduler::Schedulers(Schedulers { cell: CELL, incarnation, as_of, addresses, revoked })
     };
     link.send(&told(5, &second)).await.unwrap();
-    // A leader of the past does not make it forget.
+    // An outdated list from an earlier leader must not replace the newer list.
     link.send(&told(4, &BTreeMap::from([(3, "127.0.0.1:1".parse().unwrap())]))).await.unwrap();
     let kept = async {
         while SCHEDULERS.load(stage.directory.path()).unwrap().is_none() {
@@ -451,7 +453,7 @@ async fn a_restored_cell_is_told_what_runs_here_before_it_is_obeyed() {
     link.send(&whole).await.unwrap();
     assert_eq!(next(&mut link).await, FromNode::Obeyed { generation: Generation(3) });
     drop(link);
-    // A leader of before the restore that nobody told.
+    // A stale leader from before the restore.
     let (mut link, _) = stage.meet(1).await;
     link.send(&welcome(Incarnation(0))).await.unwrap();
     assert_eq!(link.receive::<FromNode>().await.unwrap_or(None), None, "the node leaves");

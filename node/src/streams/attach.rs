@@ -7,8 +7,7 @@
 //!   [`crate::output::Readers`]).
 //! - Stdin is subject to backpressure from the process.
 //! - A disconnect closes stdin if the container VM is configured that way.
-//! - If the run migrates, the client is told where to continue, and undelivered stdin is returned
-//!   to it.
+//! - If the run migrates, the client is redirected, and undelivered stdin is returned to it.
 
 use super::logs::as_output;
 use super::{StreamContext, StreamEnd, close, locate, moved, refuse, send};
@@ -50,7 +49,7 @@ pub async fn serve(
         send(&mut sender, &FromNode::Accepted).await?;
         pump_output(&mut sender, reader, run).await
     };
-    // Both come back only if the run has moved.
+    // Both pumps return `Ok` only if the run has migrated.
     let end = match tokio::try_join!(output, pump_input(&mut receiver, run, input.as_ref())) {
         Ok((moved, untaken)) => return_unread_stdin(&mut sender, &mut receiver, moved, untaken)
             .await
@@ -62,7 +61,7 @@ pub async fn serve(
     Ok(())
 }
 
-/// Where stdin goes; `None` if the client does not send any.
+/// Returns the run that receives stdin, or `None` if the client sends no stdin.
 fn input(
     located: &Located,
     container: ContainerId,
@@ -72,14 +71,15 @@ fn input(
         return Ok(None);
     }
     match &located.run {
-        // It is over: its output is still there to be read.
+        // The run has ended, but its output can still be read.
         None => Ok(None),
         Some(run) if run.settings().order.spec.open_stdin => Ok(Some(run.clone())),
         Some(_) => Err(StreamRefusal::NoStdin(container)),
     }
 }
 
-/// Until the end of the run; or until it has moved, and answers what is to be said of that.
+/// Sends output until the run ends. If the run migrates, returns the redirect message for the
+/// client.
 async fn pump_output(
     sender: &mut LinkSender,
     mut reader: Reader,
@@ -96,13 +96,14 @@ async fn pump_output(
     }
 }
 
-/// Until the client leaves; or until the run has moved, and answers what that did not get.
+/// Forwards stdin until the client disconnects. If the run migrates, returns the undelivered input.
 async fn pump_input(
     receiver: &mut LinkReceiver,
     run: Option<&VmHandle>,
     input: Option<&VmHandle>,
 ) -> Result<Vec<ToNode>, StreamEnd> {
-    // It may never have left this node, and is harmless to repeat.
+    // An EOF may not have left this node before a migration. Repeating it is harmless, so always
+    // return it.
     let mut eof = None;
     loop {
         let heard = tokio::select! {
@@ -119,7 +120,7 @@ async fn pump_input(
             }
             (Ok(Some(ToNode::Eof)), Some(run)) => {
                 eof = Some(ToNode::Eof);
-                // As in `write`.
+                // An error is not a stream failure, for the reason given in `write`.
                 unless_gone(run.close_stdin(), receiver.hung_up()).await.map(|_| None)
             }
             (Ok(Some(ToNode::Data(_) | ToNode::Eof)), None) => Some(None),
@@ -141,14 +142,14 @@ async fn pump_input(
     }
 }
 
-/// Answers what is left of it, if the run has moved meanwhile.
+/// Writes to the run's stdin. If the run migrates in the meantime, returns the unwritten bytes.
 async fn write(run: &VmHandle, mut rest: Bytes) -> Option<Vec<u8>> {
     while !rest.is_empty() {
-        // So much is taken whole or not at all.
+        // A write of up to `STDIN_DATA_MAX` bytes is accepted entirely or not at all.
         let count = rest.len().min(STDIN_DATA_MAX);
         if let Err(error) = run.write_stdin(rest.slice(..count)).await {
-            // A process that has closed its stdin, or is over, takes no more; that is no failure of
-            // the stream, whose output goes on to its end.
+            // A process that has exited or closed its stdin accepts no more input. The stream has
+            // not failed, and its output continues to the end.
             tracing::debug!(error = with_causes(&error), "cannot write to stdin");
             return run.went_to().await.map(|_| rest.to_vec());
         }
@@ -157,7 +158,8 @@ async fn write(run: &VmHandle, mut rest: Bytes) -> Option<Vec<u8>> {
     None
 }
 
-/// Says where the run is, and sends back all that the client has sent until it hears of that.
+/// Sends the redirect, then returns to the client all input that it sends until it has processed
+/// the redirect.
 pub async fn return_unread_stdin(
     sender: &mut LinkSender,
     receiver: &mut LinkReceiver,
@@ -174,9 +176,10 @@ pub async fn return_unread_stdin(
     Ok(())
 }
 
-/// Closes the stdin of a process whose client has left.
+/// Closes the stdin of a process whose client has disconnected.
 async fn shut(run: &VmHandle) {
-    // What others left there may be in the way for as long as the process takes nothing.
+    // Do not wait indefinitely: input queued by other clients can block the close while the process
+    // is not reading.
     let closing = unless_gone(run.close_stdin(), std::future::ready(()));
     if let Some(Err(error)) = closing.await {
         tracing::debug!(error = with_causes(&error), "cannot close stdin");

@@ -12,7 +12,7 @@ use berth_wire::link::{Link, LinkSender};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// Between samples for one who follows.
+/// Interval between samples for a client that follows the statistics.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 pub async fn signal(
@@ -46,7 +46,8 @@ pub async fn resize(
     Ok(())
 }
 
-/// Answers once it is as the fleet wants it; what it is to be comes with the assignment.
+/// Responds once the run's frozen state equals `frozen`. The change itself is ordered through the
+/// assignment.
 pub async fn await_frozen(
     link: Link,
     around: &StreamContext,
@@ -62,7 +63,7 @@ pub async fn await_frozen(
     Ok(())
 }
 
-/// As [`await_frozen`], for its networks.
+/// Like [`await_frozen`], but waits for the run's networks.
 pub async fn await_nics(
     link: Link,
     around: &StreamContext,
@@ -127,7 +128,7 @@ pub async fn stats(
     Ok(())
 }
 
-/// Until the run ends.
+/// Sends statistics samples until the run ends.
 async fn samples(sender: &mut LinkSender, run: &VmHandle) -> StreamEnd {
     let mut beat = tokio::time::interval(SAMPLE_INTERVAL);
     beat.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -145,7 +146,7 @@ async fn samples(sender: &mut LinkSender, run: &VmHandle) -> StreamEnd {
     }
 }
 
-/// The run, if it is still there to be spoken to.
+/// Returns a handle to the run, or a refusal if the run has ended.
 async fn running(
     around: &StreamContext,
     container: ContainerId,

@@ -8,7 +8,7 @@ use berth_wire::link::Link;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 
-/// `stat` counts in these, whatever the file system does.
+/// Unit of `st_blocks` in bytes, regardless of the file system's block size.
 const BLOCK: u64 = 512;
 
 pub async fn serve(
@@ -26,7 +26,7 @@ pub async fn serve(
     Ok(())
 }
 
-/// In the order of the files.
+/// Sends the allocated size of each file, in the order of `disks`.
 pub(super) async fn measure_usage(mut link: Link, disks: Vec<PathBuf>) {
     let sizes = tokio::task::spawn_blocking(move || {
         let size = |path: &PathBuf| std::fs::metadata(path).map_or(0, |file| file.blocks() * BLOCK);

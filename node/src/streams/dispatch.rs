@@ -23,7 +23,7 @@ pub(super) async fn admit(
     let Ok(_slot) = slots.try_acquire() else {
         around.metrics.stream_refused(kind);
         let refused = FromNode::Refused(StreamRefusal::TooMany);
-        // It is refused either way; whether it hears why depends on it.
+        // Best effort: the request is refused even if the client does not receive the reason.
         let _ = tokio::time::timeout(REQUEST_TIMEOUT, link.send(&refused)).await;
         return;
     };
@@ -108,7 +108,8 @@ pub(super) async fn admit(
     }
 }
 
-/// Another node, which copies an image to a datastore that this host does not reach, or sends a run.
+/// Admits a request from another node, which may only fetch an image from this host or migrate a
+/// run to it.
 pub(super) async fn admit_node(
     link: Link,
     peer: &str,

@@ -1,8 +1,8 @@
 //! Guest operations, which the guest agent performs for a client: listing processes and files, and
 //! copying archives in and out.
 //!
-//! An operation does not survive a migration. A client that reads an archive is told where to
-//! retry, and other clients get an error.
+//! An operation does not survive a migration. A client that reads an archive is redirected to retry
+//! on the new host, and other clients get an error.
 
 use super::exec::pump_input;
 use super::{
@@ -21,7 +21,7 @@ use std::time::Duration;
 
 /// The size limit of a guest operation's error message.
 const MESSAGE_MAX: usize = 4096;
-/// For so long a container stays halted for a client that takes nothing.
+/// Maximum time for which a container stays frozen while its client accepts no data.
 const HALTED_TIMEOUT: Duration = Duration::from_secs(20);
 const MOVED: &str =
     "the container has moved to another host during the operation, which is incomplete; try again";
@@ -37,7 +37,8 @@ pub async fn serve(
     let begun = async {
         let located = locate(around, container, epoch).await?;
         let run = located.run.ok_or(StreamRefusal::NotHere(container))?;
-        // One that has just come is taken up in a moment; if not, the exec says so.
+        // Wait briefly for a newly arrived run to be adopted. On timeout, the exec reports the
+        // error.
         let _ = tokio::time::timeout(
             PROPAGATION_TIMEOUT,
             run.phase().wait_for(|phase| *phase != VmPhase::Adopting),
@@ -59,7 +60,7 @@ pub async fn serve(
     Ok(())
 }
 
-/// With the container's processes halted until it is done.
+/// Runs the operation with the container's processes frozen.
 pub async fn serve_halted(
     link: Link,
     around: &StreamContext,
@@ -100,7 +101,7 @@ pub async fn serve_halted(
     Ok(())
 }
 
-/// In a machine that is booted for it, if there is none yet.
+/// Runs the operation in an inspection VM, which is booted if none is running.
 pub async fn serve_offline(
     link: Link,
     around: &StreamContext,
@@ -111,7 +112,7 @@ pub async fn serve_offline(
         let refused = match around.visits.ask(visit.clone()).await {
             Some(Ok(visitor)) => break visitor,
             Some(Err(InspectionError::Closing(machine))) => {
-                // An error means that its actor has stopped, which is an end, too.
+                // An error means that the VM's actor has stopped, so the VM has also ended.
                 let _ = machine.phase().wait_for(|phase| *phase == VmPhase::Ended).await;
                 continue;
             }
@@ -128,7 +129,7 @@ pub async fn serve_offline(
                 let is_up = |phase: &VmPhase| {
                     matches!(phase, VmPhase::Running { .. } | VmPhase::Ending | VmPhase::Ended)
                 };
-                // An error means that its actor has stopped; the exec then says so.
+                // An error means that the VM's actor has stopped. The exec below then reports that.
                 let _ = visitor.machine.phase().wait_for(is_up).await;
                 visitor.machine.exec(ToExec::Errand(errand)).await
             };
@@ -150,7 +151,7 @@ pub async fn serve_offline(
     Ok(())
 }
 
-/// Until it is done, or the client takes nothing for so long.
+/// Runs the operation until it completes, or until the client accepts no data for `timeout`.
 async fn run_operation(
     sender: &mut LinkSender,
     receiver: &mut LinkReceiver,
@@ -167,7 +168,7 @@ async fn run_operation(
     {
         return StreamEnd::Moved(to, 0);
     }
-    // One that has ended needs not be left.
+    // Ignore the error: an operation that has ended needs no detaching.
     let _ = handle.say(ToExec::Leave).await;
     end
 }

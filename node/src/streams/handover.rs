@@ -23,13 +23,13 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 pub const KIND: &str = "migration";
-/// Between attempts to reach a target, and for how long one may not be reached.
+/// Delay between attempts to reach the target. The source gives up after `UNREACHABLE_TIMEOUT`.
 const RETRY: Duration = Duration::from_millis(250);
 const UNREACHED_LIMIT: Duration = Duration::from_secs(5);
-/// For last words to get through.
+/// Time allowed for the final messages to be delivered.
 const LINGER: Duration = Duration::from_secs(5);
 
-/// Dials for each run that is sent, as long as the node runs.
+/// Dials the target of each outgoing migration, for the node's lifetime.
 pub async fn dial_all(around: StreamContext, execs: Execs) {
     loop {
         let is_sent = |passage: &MigrationChannel| passage.part.side == MigrationSide::Source;
@@ -51,7 +51,7 @@ pub async fn dial_all(around: StreamContext, execs: Execs) {
     }
 }
 
-/// `peer` is who the other node's certificate says it is.
+/// Serves the target side of a migration. `peer` is the host ID in the source node's certificate.
 pub async fn serve(
     mut link: Link,
     around: &StreamContext,
@@ -77,7 +77,7 @@ pub async fn serve(
                 () = passage.conduit.sender.closed() => Ok(()),
                 brought = image_transfer::for_migration(around, image) => brought,
             };
-            // The run tells the source.
+            // Pass the failure to the run, which reports it to the source.
             if let Err(reason) = brought {
                 drop(passage.conduit.sender.send(Handover::GivenUp(reason)).await);
             }
@@ -90,7 +90,7 @@ pub async fn serve(
     Ok(())
 }
 
-/// Also returns whether the target understands [`Handover::Model`].
+/// Connects to the target. Also returns whether the target understands [`Handover::Model`].
 async fn dial(
     around: &StreamContext,
     container: ContainerId,
@@ -119,7 +119,8 @@ async fn dial(
     }
 }
 
-/// Until both have said all. The execs that are `going` are asked for once their run is halted.
+/// Relays messages until both sides have finished. `outgoing_execs` is awaited only after the run
+/// has been paused.
 async fn pass_on(
     link: Link,
     conduit: ChannelEnd,
@@ -145,14 +146,15 @@ async fn pass_on(
                 }
             }
         }
-        // The other hears the end either way.
+        // The peer sees the connection end even if closing fails.
         let _ = sender.close().await;
     };
     let back = async {
         let reason = loop {
             match receiver.receive::<Handover>().await {
                 Ok(Some(Handover::Exec(moved))) => coming(*moved),
-                // Read to its end though nobody listens, or a reset might take last words along.
+                // Keep reading even if the run has stopped receiving. Unread data would cause a TCP
+                // reset, which could discard the final messages.
                 Ok(Some(heard)) => drop(to_run.send(heard).await),
                 Ok(None) => break "the other host closed the connection".to_owned(),
                 Err(error) => {

@@ -26,9 +26,10 @@ use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::sync::mpsc;
 
-/// Pieces of an archive on their way between two datastores of this host.
+/// Maximum number of archive chunks in flight between two datastores of this host.
 const PIECES: usize = 8;
-/// A host that says nothing for so long is given up: others wait for the same copy.
+/// The transfer fails if the source host sends nothing for this long, because other requests wait
+/// for the same copy.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub async fn serve(
@@ -49,7 +50,7 @@ pub async fn serve(
                 Ok(()) => StreamEnd::End,
                 Err(end) => end,
             },
-            // No further message is expected, so any result means that the client has left.
+            // No further message is expected, so any result means that the client has disconnected.
             _ = receiver.receive::<ToNode>() => StreamEnd::Gone,
         },
     };
@@ -57,7 +58,8 @@ pub async fn serve(
     Ok(())
 }
 
-/// For a run that is about to come with its disks; an error is why it cannot.
+/// Copies the image for an incoming storage migration. An error is the reason why the migration
+/// cannot proceed.
 pub(super) async fn for_migration(
     around: &StreamContext,
     order: &ImageTransferOrder,
@@ -108,7 +110,7 @@ async fn transfer_image(
     Ok(())
 }
 
-/// From a datastore of this host.
+/// Copies the image from a datastore that this host reaches.
 async fn copy(
     source: SavedFrom,
     mut incoming: IncomingArchive,
@@ -126,7 +128,7 @@ async fn copy(
     Ok(incoming)
 }
 
-/// From another node.
+/// Fetches the image from another node.
 async fn fetch(
     around: &StreamContext,
     order: &ImageTransferOrder,
@@ -158,7 +160,7 @@ async fn fetch(
     }
 }
 
-/// Asks the node of `host`, which takes streams at `address`.
+/// Connects to the stream listener of `host` at `address` and sends `request`.
 pub(super) async fn connect(
     around: &StreamContext,
     host: HostId,

@@ -22,9 +22,9 @@ use berth_node_images::{
 use berth_wire::link::{Link, LinkReceiver, LinkSender};
 use tokio::sync::mpsc;
 
-/// Steps that wait for the client.
+/// Maximum number of progress events queued for the client.
 const STEPS: usize = 64;
-/// Pieces of an archive that wait for the client.
+/// Maximum number of archive chunks queued for the client.
 const PIECES: usize = 8;
 
 pub async fn save(
@@ -94,8 +94,8 @@ pub async fn pull(
         Ok(Err(TransferError::Registry(error))) => {
             let (trouble, reason) = error.told(&repository, &shown);
             tracing::warn!(image = shown, reason, "image pull failed");
-            // A client that hears of wrong credentials here would ask its user for a password, as it
-            // does for no pull from Docker Engine.
+            // Do not report this as an authentication error. The client would prompt for a
+            // password, which it never does for a pull from Docker Engine.
             let trouble = match trouble {
                 RegistryErrorKind::Unauthorized => RegistryErrorKind::Other,
                 RegistryErrorKind::Missing
@@ -150,7 +150,7 @@ pub(super) fn failed(image: &str, error: &LoadError) -> StreamEnd {
     StreamEnd::Failed(reason)
 }
 
-/// Tells the steps of `work` until it is done.
+/// Sends the progress events of `work` to the client until `work` completes.
 async fn stream_progress<T>(
     sender: &mut LinkSender,
     receiver: &mut LinkReceiver,
@@ -167,7 +167,7 @@ async fn stream_progress<T>(
                 continue;
             }
             Some(step) = steps.recv() => step,
-            // Nothing more is to come: whatever this answers, the client left.
+            // No further message is expected, so any result means that the client has disconnected.
             _ = receiver.receive::<ToNode>() => return Err(StreamEnd::Gone),
         };
         send(sender, &message(step)).await?;
@@ -288,7 +288,7 @@ pub async fn search(
     send_results(link, &repository, asking).await
 }
 
-/// What a registry answers, if there is anything to tell of it.
+/// Runs a registry request and sends its result, if there is one, to the client.
 async fn send_results(
     link: Link,
     repository: &Repository,

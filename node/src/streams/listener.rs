@@ -15,11 +15,11 @@ use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
 
-/// Peers that have not said what they want.
+/// Maximum number of connections that have not yet sent a request.
 const UNAUTHENTICATED_MAX: usize = 1024;
 
-/// Serves as long as this thread's runtime lives. The listener does not block; the streams are tasks
-/// of the same thread, and what they share stays on it.
+/// Serves streams for the lifetime of this thread's runtime. `listener` must be non-blocking. All
+/// streams run as tasks on this thread, so their shared state never leaves it.
 pub async fn serve(listener: std::net::TcpListener, around: StreamContext) {
     if let Err(error) = actix_rt::spawn(accept(listener, around)).await {
         tracing::error!(%error, "the stream listener stopped");
@@ -71,7 +71,8 @@ async fn accept(listener: std::net::TcpListener, around: StreamContext) {
     }
 }
 
-/// Who is it, and what does it want? `None` if it left without asking, or may not ask.
+/// Authenticates the peer and reads its request. Returns `None` if the peer disconnects first or is
+/// refused.
 async fn read_request(
     tcp: TcpStream,
     around: &StreamContext,
@@ -93,7 +94,7 @@ async fn read_request(
                     "refusing a scheduler that is not a replica of the cell"
                 );
                 around.metrics.stream_refused(request.metric_label());
-                // Logged and counted.
+                // The refusal has already been logged and counted.
                 let _ = refuse(link, StreamRefusal::UnknownScheduler(peer.id)).await;
                 return Ok(None);
             }
@@ -108,7 +109,8 @@ async fn read_request(
     }
 }
 
-/// Whether the cell has this scheduler. The certificate of one that was removed is good for years.
+/// Returns whether the scheduler is a current replica of the cell. The certificate alone proves
+/// nothing, because a removed scheduler's certificate stays valid for years.
 async fn is_known(schedulers: &watch::Receiver<BTreeSet<u64>>, id: &str) -> bool {
     let Ok(replica) = id.parse::<u64>() else { return false };
     let mut schedulers = schedulers.clone();

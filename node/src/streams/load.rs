@@ -13,7 +13,7 @@ use berth_node_images::{IncomingArchive, Progress, TenantImageView};
 use berth_wire::link::{Link, LinkReceiver, LinkSender};
 use tokio::sync::mpsc;
 
-/// Steps of progress that wait for the client.
+/// Maximum number of progress events queued for the client.
 const PROGRESS: usize = 64;
 
 pub async fn serve(
@@ -40,7 +40,7 @@ pub async fn serve(
     Ok(())
 }
 
-/// The whole archive.
+/// Receives the complete archive from the client.
 async fn take(
     sender: &mut LinkSender,
     receiver: &mut LinkReceiver,
@@ -89,11 +89,11 @@ async fn make(
                     return end;
                 }
             }
-            // Nothing more is to come: whatever this answers, the client left.
+            // No further message is expected, so any result means that the client has disconnected.
             _ = receiver.receive::<ToNode>() => return StreamEnd::Gone,
         }
     };
-    // The last may have come with the end.
+    // The last images may have been queued just as the load finished.
     while let Some(image) = images.recv().await {
         if let Err(end) = send_event(sender, &mut steps, image).await {
             return end;
@@ -114,7 +114,7 @@ async fn send_progress(sender: &mut LinkSender, step: Progress) -> Result<(), St
     send(sender, &FromNode::Progress { layer, current, total }).await
 }
 
-/// An image, and before it the steps that led to it.
+/// Sends the pending progress events, followed by the loaded image.
 async fn send_event(
     sender: &mut LinkSender,
     steps: &mut mpsc::Receiver<Progress>,

@@ -15,10 +15,12 @@ use berth_node_base::error_chain::with_causes;
 use berth_wire::link::{Link, LinkReceiver, LinkSender};
 use std::time::Duration;
 
-/// Between looks whether one who skips lines of a run that has moved is past them.
+/// Interval for checking whether a reader of a migrated run has finished skipping lines, so that
+/// its client can be redirected.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// `from`: of the request's last run alone, from this offset.
+/// Streams logs to a client. With `from`, only the request's last run is read, starting at that
+/// offset.
 pub async fn serve(
     link: Link,
     around: &StreamContext,
@@ -28,12 +30,13 @@ pub async fn serve(
     from: Option<u64>,
 ) -> Result<(), StreamRefusal> {
     let located = match from {
-        // It is just coming.
+        // The client was redirected here, so wait for the run to arrive.
         Some(_) => locate(around, container, request.epoch).await.ok(),
         None => around.agent.ask(Locate(container)).await.flatten(),
     };
     let located = located.filter(|located| located.epoch == request.epoch);
-    // It lies elsewhere of a container that was removed just now, and of one that has brought its delta along.
+    // Prefer the agent's directory. It differs from the requested datastore's if the container was
+    // just removed or its delta disk was migrated.
     let directory = &match (&located, reach(around, datastore)) {
         (Some(located), Ok(_)) => located.directory.clone(),
         (Some(located), Err(_)) if from.is_some() => located.directory.clone(),
@@ -49,7 +52,8 @@ pub async fn serve(
         Ok(logs) => logs,
         Err(error) => return refuse(link, StreamRefusal::Other(with_causes(&error))).await,
     };
-    // Of an end that a full datastore does not tell only the run's own node knows.
+    // If a full datastore prevented writing the exit file, only the run's own node knows that the
+    // run has ended.
     if let Some(located) = located {
         logs.end_with(&located.readers());
     }
@@ -94,7 +98,8 @@ async fn pump(sender: &mut LinkSender, mut logs: Logs, run: Option<&VmHandle>) -
     }
 }
 
-/// A client that follows a quiet log says nothing; only its link tells that it has left.
+/// Completes when the client disconnects. While a followed log is quiet, only reading the
+/// connection can detect that.
 pub async fn left(receiver: &mut LinkReceiver) {
     while let Ok(Some(ToNode::Data(_) | ToNode::Eof | ToNode::Request(_))) =
         receiver.receive::<ToNode>().await

@@ -60,10 +60,10 @@ use tokio::sync::watch;
 pub use crate::compat::in_streams::*;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// A scheduler may hear of a start before this node does, or be one before this node hears of it; for so
-/// long either is waited for.
+/// How long a request waits for cell state to reach this node. A scheduler may learn of a run's
+/// start before this node does, or may connect before this node knows it as a replica.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(5);
-/// A client that takes nothing for so long is gone.
+/// A client that accepts no data for this long counts as disconnected.
 const SEND_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The parts of the node that streams depend on. Clones share them.
@@ -72,34 +72,34 @@ pub struct StreamContext {
     pub tls: Tls,
     pub agent: Mailbox<Locate>,
     pub visits: Mailbox<InspectVm>,
-    /// Rises when [`Locate`] may answer otherwise.
+    /// A counter that increases whenever the result of [`Locate`] may have changed.
     pub changes: watch::Receiver<u64>,
     pub datastores: ReachedReader,
     pub loader: Loader,
-    /// The replicas that are the cell's schedulers.
+    /// Replica IDs of the cell's schedulers.
     pub schedulers: watch::Receiver<BTreeSet<u64>>,
     pub metrics: NodeMetrics,
-    /// Streams open at once.
+    /// Maximum number of concurrent streams.
     pub limit: usize,
-    /// For so long images stay that nobody needs any more.
+    /// How long unused images are kept.
     pub image_grace: Duration,
     pub hypervisor: Arc<dyn Hypervisor>,
-    /// `qemu-img`.
+    /// Path of `qemu-img`.
     pub image_tool: PathBuf,
     pub backups: BackupStores,
     pub passages: MigrationChannels,
 }
 
-/// How a stream ended.
+/// The reason why a stream ended.
 pub(crate) enum StreamEnd {
-    /// All was done.
+    /// The request completed successfully.
     End,
     Failed(String),
-    /// An image registry did not do what was wanted of it.
+    /// An image registry rejected the request.
     RegistryRefused(RegistryErrorKind, String),
-    /// The run goes on at another host, and its output at this offset.
+    /// The run has migrated to this host ID, where its output continues at this offset.
     Moved(HostId, u64),
-    /// The client is gone, or the link broke: there is nobody to tell.
+    /// The client disconnected or the connection failed, so no final message is sent.
     Gone,
 }
 
@@ -134,7 +134,7 @@ fn hello() -> Hello {
     }
 }
 
-/// The run that a client means. One that is about to start is waited for.
+/// Finds the run that a client requested. Waits briefly for a run that is about to start.
 pub(crate) async fn locate(
     around: &StreamContext,
     container: ContainerId,
@@ -162,7 +162,8 @@ pub(crate) async fn locate(
         .unwrap_or(Err(StreamRefusal::NotHere(container)))
 }
 
-/// Waits until the run is another host's; one that is over never is.
+/// Waits until the run has migrated, and returns its new host. Never completes for a run that has
+/// ended.
 async fn moved(run: Option<&VmHandle>) -> HostId {
     match run {
         Some(run) => run.moved().await,
@@ -178,9 +179,9 @@ pub(crate) fn reach(
     reached.ok_or(StreamRefusal::DatastoreUnreachable(id))
 }
 
-/// Tells the client no.
+/// Sends a refusal to the client and closes the connection.
 async fn refuse(mut link: Link, refusal: StreamRefusal) -> Result<(), StreamRefusal> {
-    // It is refused either way; whether it hears why depends on it.
+    // Best effort: the request is refused even if the client does not receive the reason.
     let _ = send_link(&mut link, &FromNode::Refused(refusal.clone())).await;
     let _ = tokio::time::timeout(REQUEST_TIMEOUT, link.close()).await;
     Err(refusal)
@@ -200,7 +201,7 @@ async fn send_link(link: &mut Link, message: &FromNode) -> Result<(), StreamEnd>
     }
 }
 
-/// The last words of a stream.
+/// Sends the stream's final message and closes the connection.
 async fn close(mut sender: LinkSender, close: StreamEnd) {
     let last = match close {
         StreamEnd::End => FromNode::End,
@@ -212,7 +213,7 @@ async fn close(mut sender: LinkSender, close: StreamEnd) {
         StreamEnd::Gone => return,
     };
     if send(&mut sender, &last).await.is_ok() {
-        // The client has all it waited for.
+        // The client has the final message, so a failure to close does not matter.
         let _ = tokio::time::timeout(REQUEST_TIMEOUT, sender.close()).await;
     }
 }

@@ -43,7 +43,7 @@ impl Host {
         Host::of(1, machine, authority.into(), limit).await
     }
 
-    /// Another of the same cell, with a datastore of its own.
+    /// Creates another host in the same cell, with its own datastore.
     async fn beside(&self, number: u8) -> Host {
         Host::of(number, Machine::new(), self.authority.clone(), 16).await
     }
@@ -116,7 +116,7 @@ impl Host {
     }
 }
 
-/// A backup store of this name, in a directory beside the datastore.
+/// Creates a backup store named `vault`, in a directory next to the datastore.
 fn vault(machine: &Machine) -> BackupStores {
     let directory = machine.directory.path().join("vault");
     std::fs::create_dir_all(&directory).unwrap();
@@ -149,7 +149,7 @@ impl Client {
         self.0.send(&message).await.unwrap();
     }
 
-    /// stdout and stderr up to the end, and the end.
+    /// Reads the stream to its end. Returns stdout, stderr and the final message.
     async fn all(&mut self) -> (String, String, FromNode) {
         let (mut out, mut err) = (Vec::new(), Vec::new());
         loop {
@@ -173,7 +173,7 @@ async fn attach_gives_both_streams_from_the_first_byte_until_the_run_ends() {
     let mut client = host.attach(OutputFrom::Start, false).await;
     client.accepted().await;
     assert_eq!(client.all().await, ("one\nthree\n".into(), "two\n".into(), FromNode::End));
-    // Also when it is over already.
+    // Attaching also works after the run has ended.
     let mut late = host.attach(OutputFrom::Start, false).await;
     late.accepted().await;
     assert_eq!(late.all().await.0, "one\nthree\n");
@@ -393,12 +393,13 @@ async fn a_scheduler_is_served_while_the_cell_has_it_whatever_its_certificate_sa
     let mut host = Host::new().await;
     let (datastore, endpoint) = (host.machine.datastore.id, EndpointId::SYSTEM);
     let load = || StreamRequest::LoadImages { datastore, endpoint };
-    // The cell's news are on their way.
+    // The new scheduler connects before the node receives the updated replica list.
     let mut joined = host.ask_by(Role::Scheduler, "4", load()).await;
     host.schedulers.send_replace(BTreeSet::from([1, 4]));
     joined.accepted().await;
     host.schedulers.send_replace(BTreeSet::from([1]));
-    // With the session's end, nothing more is to come.
+    // Drop the sender, as the session's end would, so that the node does not wait for another
+    // update.
     host.schedulers = watch::Sender::new(BTreeSet::new());
     let mut removed = host.ask_by(Role::Scheduler, "4", load()).await;
     let refusal = StreamRefusal::UnknownScheduler("4".to_owned());

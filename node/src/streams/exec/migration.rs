@@ -21,9 +21,11 @@ use berth_model::migration::MigrationNumber;
 use berth_model::{ContainerId, ExecId, ExecStatus};
 use tokio::sync::watch;
 
-/// Of those that are only created or have ended; the guest is halted while they are sent.
+/// Maximum number of idle (created or ended) execs to migrate. The guest is paused while they are
+/// sent.
 const IDLE_MAX: usize = 64;
-/// More than an agent runs at once, and those.
+/// Maximum number of execs accepted per migration. Exceeds the guest agent's limit of running execs
+/// plus `IDLE_MAX`.
 const MOVED_MAX: usize = 2048;
 
 /// The execs that the source of a migration has announced.
@@ -31,12 +33,14 @@ pub struct IncomingExecs {
     execs: Execs,
     container: ContainerId,
     moved: Vec<MovedExec>,
-    /// From the first on.
+    /// Set when the first exec is announced. Requests for the container's execs wait until it is
+    /// dropped.
     awaited: Option<watch::Sender<()>>,
 }
 
 impl Execs {
-    /// Those of a run whose link was handed over, the oldest first.
+    /// Returns the execs to migrate with a run whose guest channel has been handed over, oldest
+    /// first.
     pub async fn moving(&self, container: ContainerId) -> Vec<MovedExec> {
         self.have_arrived(container).await;
         let all = self.0.borrow();
@@ -63,7 +67,7 @@ impl Execs {
     pub(super) async fn have_arrived(&self, container: ContainerId) {
         let coming = self.0.borrow().coming.clone();
         for (_, mut coming) in coming.into_iter().filter(|(of, _)| *of == container) {
-            // Nothing is ever sent.
+            // Nothing is ever sent, so this completes when the sender is dropped.
             let _ = coming.changed().await;
         }
     }
@@ -72,14 +76,15 @@ impl Execs {
         self.0.borrow_mut().unfollowed.remove(&(exec, leg))
     }
 
-    /// `exec` if the agent still has it.
+    /// Adds a migrated exec to the table. `exec` is `Some` if the guest agent still has its
+    /// process.
     fn take_up(&self, vm: &VmHandle, moved: MovedExec, exec: Option<Exec>) {
         let MovedExec { epoch, mut state, has_client, .. } = moved;
         let container = vm.settings().container;
         let leg = ExecLeg { container, exec: moved.exec, number: moved.leg };
         state.standing = match (state.standing, &exec) {
             (_, Some(_)) => ExecStatus::Starting,
-            // Its start came too late for the source, and is repeated here.
+            // A start request that reached the source too late is repeated on this host.
             (ExecStatus::Created | ExecStatus::Starting, None) => ExecStatus::Created,
             (ended @ ExecStatus::Ended { .. }, None) => ended,
             (ExecStatus::Running { .. }, None) => return,
@@ -87,7 +92,7 @@ impl Execs {
         let wanted = (state.spec.stdout, state.spec.stderr);
         let handle = exec.as_ref().map(|exec| exec.handle.clone());
         let mut all = self.0.borrow_mut();
-        // Without room too: it runs.
+        // Insert even if the table is full, because the exec may already be running.
         all.make_room();
         all.insert(
             leg.exec,
@@ -99,7 +104,8 @@ impl Execs {
         let execs = self.clone();
         actix_rt::spawn(async move {
             if has_client {
-                // It may be as slow as ever with what the source has for it.
+                // Allow the usual send timeout, because the client may be slow to read the output
+                // left on the source.
                 tokio::time::sleep(SEND_TIMEOUT).await;
             }
             if let Some(StartedExec { exec, vm, .. }) = execs.follow(leg.exec, leg.number) {
@@ -123,7 +129,8 @@ impl IncomingExecs {
         }
     }
 
-    /// Once the source has said all. They are this node's if the run has come by this migration.
+    /// Adopts the announced execs, provided that the run arrived through this migration. Call this
+    /// after the source's last message.
     pub async fn take_up(self, around: &StreamContext, number: MigrationNumber) {
         let IncomingExecs { execs, container, moved, awaited: _until_the_end } = self;
         let Some(epoch) = moved.first().map(|first| first.epoch) else { return };
@@ -133,7 +140,7 @@ impl IncomingExecs {
         tracing::info!(%container, %number, running = arrivals.len(),
             "execs migrated with the run");
         {
-            // Of an earlier stay here.
+            // Remove stale entries from the container's previous stay on this host.
             let all = &mut *execs.0.borrow_mut();
             all.sessions.retain(|_, session| session.container != container);
             all.oldest_first.retain(|exec| all.sessions.contains_key(exec));

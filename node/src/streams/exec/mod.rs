@@ -47,7 +47,7 @@ struct StartedExec {
     leg: ExecLeg,
     exec: Exec,
     vm: VmHandle,
-    /// Whether its client wants stdout, and stderr.
+    /// Whether the client wants stdout and stderr, in that order.
     wanted: (bool, bool),
 }
 
@@ -73,7 +73,7 @@ pub async fn serve(
         ExecRequest::Resize { rows, columns } => {
             let known = execs.resize(exec, rows, columns);
             if let Some(Some(handle)) = &known {
-                // One that has just ended has no size.
+                // Ignore the error from an exec that has just ended.
                 let _ = handle.say(ToExec::Resize { rows, columns }).await;
             }
             known.map(|_| None).ok_or(unknown)
@@ -91,7 +91,7 @@ pub async fn serve(
             return Ok(());
         }
     };
-    // An end is true on any host.
+    // An ended exec's state is final, so any host can report it without a redirect.
     let is_over =
         matches!(answered, Ok(Some(ExecState { standing: ExecStatus::Ended { .. }, .. })));
     if !is_over && let Some(to) = left_for(around, container).await {
@@ -137,19 +137,21 @@ async fn begin(
             }
             StreamRefusal::Other(with_causes(&error))
         })?;
-        // Needed once, and the one part that may be long.
+        // Free the environment, which is needed only for the start and is the only potentially
+        // large field.
         execs.change(leg, |session| session.state.spec.process.environment = Vec::new());
         Ok(StartedExec { leg, exec, vm, wanted })
     };
     begun.await.inspect_err(|_| execs.ended(leg, ExitCause::Code(126).code()))
 }
 
-/// Follows a process, with its client as long as there is one.
+/// Tracks an exec's process until it ends, and relays its I/O while a client is attached.
 async fn run(mut link: Link, execs: &Execs, started: StartedExec, attach: bool) {
     let StartedExec { leg, exec: Exec { handle, stdin, mut heard }, vm, wanted } = started;
     let failure = tokio::select! {
         failure = until_start(&mut heard) => failure,
-        // In a container that was paused meanwhile it starts when that goes on.
+        // If the container has been paused, the process starts only when the container resumes, so
+        // the client may disconnect first.
         () = link.hung_up() => return leave(handle, heard, execs, leg, vm).await,
     };
     if let Some(failure) = failure {
@@ -164,17 +166,17 @@ async fn run(mut link: Link, execs: &Execs, started: StartedExec, attach: bool) 
         answer(link, Some(FromNode::NotStarted(failure))).await;
         return send_exit(&vm, leg, code).await;
     }
-    // Its client may have named another size since it was asked for.
+    // The client may have resized the terminal since it requested the start.
     if let Some(Stdio::Terminal { rows, columns, .. }) =
         execs.state(leg.exec).map(|state| state.spec.process.stdio)
     {
-        // One that has just ended has no size.
+        // Ignore the error from an exec that has just ended.
         let _ = handle.say(ToExec::Resize { rows, columns }).await;
     }
     let accepted = send_link(&mut link, &FromNode::Accepted).await;
     let (mut sender, mut receiver) = link.split();
     let mut code = None;
-    // Both come back only if the run has moved.
+    // Both pumps return `Ok` only if the run has migrated.
     let pumped = match (accepted, attach) {
         (Err(end), _) => Err(end),
         (Ok(()), false) => Err(StreamEnd::End),
@@ -206,7 +208,7 @@ async fn send_exit(vm: &VmHandle, ExecLeg { container, exec, .. }: ExecLeg, code
     vm.tell(Fact::ExecEnded { container, exec, code }).await;
 }
 
-/// Answers why it did not start, if so.
+/// Waits for the process to start. Returns the failure if it did not start.
 async fn until_start(heard: &mut ExecEvents) -> Option<StartFailure> {
     loop {
         match heard.next().await {
@@ -221,7 +223,7 @@ async fn until_start(heard: &mut ExecEvents) -> Option<StartFailure> {
     }
 }
 
-/// Nobody listens to it any more; how it ends is still to be known.
+/// Detaches the client from an exec, and keeps waiting in the background to record its exit code.
 async fn leave(
     handle: ExecHandle,
     mut heard: ExecEvents,
@@ -230,7 +232,7 @@ async fn leave(
     vm: VmHandle,
 ) {
     execs.change(leg, |session| session.has_client = false);
-    // One that is gone needs not be left.
+    // Ignore the error: an exec that has ended needs no detaching.
     let _ = handle.say(ToExec::Leave).await;
     let execs = execs.clone();
     actix_rt::spawn(async move {
@@ -256,8 +258,8 @@ async fn until_exit(heard: &mut ExecEvents) -> i32 {
     }
 }
 
-/// Until the process has ended, and sets `code` then; or until all is sent that was heard before the run moved, and
-/// answers where to.
+/// Sends output until the process exits, and then sets `code`. If the run migrates, sends all
+/// output received so far and returns the new host.
 async fn pump_output(
     sender: &mut LinkSender,
     heard: &mut ExecEvents,
@@ -274,7 +276,7 @@ async fn pump_output(
             ) => continue,
             None => match vm.went_to().await {
                 Some(to) => return Ok(to),
-                // Its container ended, and it with that.
+                // The container stopped, which killed the exec.
                 None => break ExitCause::Signal(SIGKILL),
             },
         };
@@ -290,7 +292,7 @@ async fn pump_output(
     Err(StreamEnd::End)
 }
 
-/// Until the client leaves; or until the run has moved, and answers what that did not get.
+/// Forwards stdin until the client disconnects. If the run migrates, returns the undelivered input.
 pub async fn pump_input(
     receiver: &mut LinkReceiver,
     mut stdin: ExecStdin,
@@ -317,7 +319,8 @@ pub async fn pump_input(
             }
             Ok(None) | Err(_) => return Err(StreamEnd::Gone),
         };
-        // Else it is over, and its output goes on to its end.
+        // Without a migration, a failed write means that the process has ended. Its remaining
+        // output is still sent.
         if let Some(untaken) = untaken
             && vm.went_to().await.is_some()
         {

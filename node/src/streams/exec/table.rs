@@ -15,10 +15,11 @@ use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use tokio::sync::watch;
 
-/// How many are remembered; beyond that the oldest that does not run is forgotten.
+/// Maximum number of execs in the table. When it is full, the oldest idle exec is evicted.
 const REMEMBERED_MAX: usize = 4096;
 
-/// All that this node was asked for. Clones share it; streams are tasks of one thread.
+/// A handle to this node's exec table. Clones share it without locking, because all streams run on
+/// one thread.
 #[derive(Clone, Default)]
 pub struct Execs(pub(super) Rc<RefCell<ExecTable>>);
 
@@ -26,11 +27,12 @@ pub struct Execs(pub(super) Rc<RefCell<ExecTable>>);
 #[derive(Default)]
 pub(super) struct ExecTable {
     pub sessions: BTreeMap<ExecId, ExecSession>,
-    /// By when each was created, or has ended.
+    /// Exec IDs, ordered by the time of creation or, once ended, the time of exit.
     pub oldest_first: VecDeque<ExecId>,
-    /// Container VMs whose execs are coming from another host, each until its sender is dropped.
+    /// Container VMs whose execs are in transit from another host. An entry is active until its
+    /// sender is dropped.
     pub coming: Vec<(ContainerId, watch::Receiver<()>)>,
-    /// Those that came and wait for their client, by leg.
+    /// Migrated execs that wait for their client to follow, by exec ID and leg.
     pub unfollowed: BTreeMap<(ExecId, u64), StartedExec>,
 }
 
@@ -39,10 +41,11 @@ pub(super) struct ExecSession {
     pub container: ContainerId,
     pub epoch: Epoch,
     pub state: ExecState,
-    /// How often it has moved.
+    /// Number of times that the exec has migrated.
     pub leg: u64,
     pub has_client: bool,
-    /// From its start until its end was told; meanwhile that knows best where it stands.
+    /// Set from the exec's start until its exit is recorded. While set, it is the authority for the
+    /// exec's status.
     pub handle: Option<ExecHandle>,
 }
 
@@ -64,7 +67,7 @@ impl ExecSession {
 }
 
 impl ExecTable {
-    /// Answers whether there is room for one more.
+    /// Evicts the oldest idle exec if the table is full. Returns whether another exec fits.
     pub fn make_room(&mut self) -> bool {
         if self.sessions.len() < REMEMBERED_MAX {
             return true;
@@ -112,7 +115,7 @@ impl Execs {
         Ok(())
     }
 
-    /// It is another host's.
+    /// Removes an exec that has migrated to another host.
     pub(super) fn forget(&self, leg: ExecLeg) {
         self.0.borrow_mut().take(leg);
     }
@@ -121,7 +124,7 @@ impl Execs {
         self.0.borrow().sessions.get(&exec).map(ExecSession::state)
     }
 
-    /// Each starts once.
+    /// Marks an exec as starting. Fails if the exec has already been started.
     pub(super) fn begin(
         &self,
         exec: ExecId,
@@ -140,7 +143,8 @@ impl Execs {
         Ok((leg, session.epoch, session.state.spec.clone()))
     }
 
-    /// Whom to tell of a new size, if the process is there; else it will find it.
+    /// Stores the new terminal size. Returns the handle to notify if the process exists. Otherwise
+    /// the process gets the stored size when it starts.
     pub(super) fn resize(
         &self,
         exec: ExecId,

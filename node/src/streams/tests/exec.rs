@@ -1,8 +1,8 @@
-//! Processes beside the main one.
+//! Tests of exec streams.
 
 use super::*;
 
-/// What a client asks for with `docker exec`.
+/// Builds the spec of a `docker exec` request.
 pub(super) fn exec_spec(command: &str, stdin: bool) -> berth_model::ExecSpec {
     use berth_model::guest::{Capabilities, ProcessSpec, Stdio};
     berth_model::ExecSpec {
@@ -131,7 +131,7 @@ async fn a_process_that_does_not_start_says_why_and_one_that_is_left_is_followed
     let mut client = host.start_exec(2, false).await;
     client.accepted().await;
     assert_eq!(client.next().await, Some(FromNode::End));
-    // Nobody writes to it any more, so it ends.
+    // The stdin of a detached exec is closed, so `cat` exits.
     let ended = async {
         while host.standing(2).await != (ExecStatus::Ended { code: 0, pid: Some(3) }) {
             tokio::task::yield_now().await;
@@ -140,7 +140,8 @@ async fn a_process_that_does_not_start_says_why_and_one_that_is_left_is_followed
     tokio::time::timeout(DEADLINE, ended).await.expect("its end is known");
 }
 
-/// Waits until nobody is attached any more, with time that jumps to whatever is waited for.
+/// Waits until all attach and exec streams are closed. Pauses the tokio clock, so that timers fire
+/// immediately.
 async fn all_left(host: &Host) {
     let open = ["attach", "exec"].map(|kind| host.around.metrics.streams_open(kind));
     tokio::time::pause();
@@ -161,7 +162,7 @@ async fn who_leaves_a_process_that_takes_no_stdin_keeps_no_place() {
     let main = host.attach(OutputFrom::Start, true).await;
     for mut client in [main, host.start_exec(1, true).await] {
         client.accepted().await;
-        // More than either has credit for.
+        // Exceed the stdin credit of both the main process and the exec.
         client.send(ToNode::Data(vec![b'x'; 200_000])).await;
         client.send(ToNode::Data(vec![b'x'; 200_000])).await;
         client.send(ToNode::Eof).await;

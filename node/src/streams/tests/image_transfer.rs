@@ -1,10 +1,10 @@
-//! Images that go from one datastore to another.
+//! Tests of image transfers between datastores.
 
 use super::*;
 use berth_model::ImageId;
 use berth_model::stream::ImageTransferOrder;
 
-/// Has a host copy an image to its own datastore.
+/// Asks `to` to copy an image to its own datastore, and returns the stream's final message.
 async fn bring(to: &Host, from: &Host, image: ImageId) -> FromNode {
     begin(to, from, image).await.next().await.expect("the stream ends with a word")
 }
@@ -40,7 +40,7 @@ async fn an_image_comes_from_another_node_once_however_many_want_it() {
     let (copy, original) =
         (here.machine.datastore.base(image), there.machine.datastore.base(image));
     assert!(std::fs::read(copy).unwrap() == std::fs::read(original).unwrap());
-    // Where it is by now, nobody is asked for it.
+    // The image is now present locally, so the source host is not contacted.
     let nobody = Host { address: ([127, 0, 0, 1], 1).into(), ..there };
     assert_eq!(bring(&here, &nobody, image).await, FromNode::End);
     let FromNode::Failed(reason) = bring(&here, &nobody, ImageId::from_bytes([7; 32])).await else {
@@ -65,7 +65,7 @@ async fn a_host_that_falls_silent_is_given_up() {
         link
     };
     let (mut client, _link) = tokio::join!(begin(&here, &mute, image), serving);
-    // From here on time jumps to whatever is waited for.
+    // Pause the clock, so that timers fire immediately.
     tokio::time::pause();
     let Ok(Some(FromNode::Failed(reason))) = client.0.receive::<FromNode>().await else {
         panic!("nobody sent the image");

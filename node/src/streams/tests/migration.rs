@@ -1,13 +1,13 @@
-//! Runs that move between two nodes, and the streams that follow them.
+//! Tests of live migration between two nodes, and of the streams that follow a migrating run.
 
 use super::*;
 use berth_model::migration::{MigrationNumber, MigrationOrder};
 use berth_model::{Bytes, Incarnation, RunOrder};
 
-/// So little that no migration comes to its end.
+/// A bandwidth limit so low that a migration never completes.
 const SLOW: Option<Bytes> = Some(Bytes(1000));
 
-/// Two that reach one datastore; the script runs on the first.
+/// Creates two hosts that share a datastore, and runs `script` on the first.
 async fn two(script: &str) -> (Host, Host, RunOrder) {
     let (one, other) = Machine::two();
     let authority = Arc::new(Authority::create("cell", one.directory.path()).unwrap());
@@ -67,7 +67,7 @@ async fn migrate(count: u64, run: &RunOrder, source: &mut Host, target: &mut Hos
     source.moved().await;
 }
 
-/// The run is there, takes stdin, and ends with it.
+/// Checks that the run is alive on `host`: it echoes stdin and exits on EOF.
 async fn check_that_it_runs_on(host: &mut Host) {
     let mut client = host.attach(OutputFrom::Now, true).await;
     client.accepted().await;
@@ -100,7 +100,7 @@ async fn the_outcome_is_told_in_each_session_and_by_a_node_that_has_nothing() {
         host.take_part(true, &run, &order).await;
         host.moved().await;
     }
-    // The source's host was booted meanwhile.
+    // Simulate a reboot of the source host.
     let (datastore, hypervisor) = (source.machine.datastore.clone(), Arc::default());
     let machine = Machine { directory: tempfile::tempdir().unwrap(), datastore, hypervisor };
     let mut booted = Host::of(1, machine, source.authority.clone(), 16).await;
@@ -118,7 +118,7 @@ async fn a_run_stays_if_its_migration_is_cancelled_out_of_time_or_impossible() {
     target.take_part(false, &run, &slow).await;
     target.take_part(false, &run, &MigrationOrder { cancelled: true, ..slow }).await;
     assert_eq!(target.stayed().await, "the migration was cancelled");
-    // As the cell answers that.
+    // The cell reacts by assigning the source a plain run again.
     source.run("cat; exit 7").await;
     source.stayed().await;
 
@@ -205,7 +205,8 @@ async fn streams_are_told_where_to_go_on() {
     assert!(source.node.no_fact());
 }
 
-/// Of an attached exec whose run has moved: its output here, what it gives back, and the stream that follows it.
+/// Follows an attached exec after a migration. Returns the output from the old host, the
+/// undelivered input, and the stream to the new host.
 async fn follow(mut client: Client, to: &Host) -> (String, Vec<ToNode>, Client) {
     let (out, _, end) = client.all().await;
     let FromNode::Moved { to: told, offset: leg } = end else { panic!("{end:?}") };

@@ -1,4 +1,4 @@
-//! Jobs of volumes, cut short after each step and asked for again.
+//! Tests of volume jobs, including jobs that are interrupted after each step and then retried.
 
 use super::*;
 use crate::stage::{mount, write_disk};
@@ -24,7 +24,7 @@ fn planned(host: &Host, number: u8) -> VolumeDisk {
     disk
 }
 
-/// One whose disk is there.
+/// Creates a volume whose disk exists.
 fn made(host: &Host, number: u8) -> VolumeDisk {
     let disk = planned(host, number);
     describe(from_ref(&disk)).unwrap();
@@ -32,7 +32,7 @@ fn made(host: &Host, number: u8) -> VolumeDisk {
     disk
 }
 
-/// Another datastore that the node reaches, too.
+/// Adds a second datastore to the datastores that the node reaches.
 fn reach_another(host: &Host) -> Machine {
     let other = Machine::new();
     let reached = [&host.machine.datastore, &other.datastore].map(|one| (one.id, one.clone()));
@@ -51,7 +51,7 @@ async fn ask(host: &Host, disk: &VolumeDisk, work: VolumeWork, state: JobState) 
     report.expect("it comes to an end")
 }
 
-/// Answers the note.
+/// Runs a job that must succeed, and returns its note.
 async fn done(host: &Host, disk: &VolumeDisk, work: VolumeWork) -> String {
     let report = ask(host, disk, work, GOING).await;
     let JobState::Done { note } = report.state else { panic!("{report:?}") };
@@ -80,7 +80,7 @@ async fn answer<T: DeserializeOwned>(client: Client) -> T {
     answer_with_progress(client).await.0
 }
 
-/// With what was told last before it: how much is done, of how much.
+/// Returns the decoded response and the last progress report, as `(current, total)`.
 async fn answer_with_progress<T: DeserializeOwned>(
     mut client: Client,
 ) -> (T, Option<(Bytes, Bytes)>) {
@@ -108,7 +108,7 @@ async fn so_many_snapshots_of_a_series_stay_and_all_others() {
         done(&host, &disk, snapshot(&nightly(day))).await;
     }
     let left = ["first".to_owned(), nightly(2), nightly(3)];
-    // It is too late to cancel the last one.
+    // The last snapshot already exists, so cancelling has no effect.
     let report = ask(&host, &disk, snapshot(&nightly(3)), JobState::Cancelled).await;
     assert_eq!(report.state, JobState::Done { note: String::new() });
     assert_eq!(names(&report), left);
@@ -150,7 +150,7 @@ async fn a_backup_says_what_it_followed_and_can_be_restored_elsewhere() {
     open.close().await;
     let third = done(&host, &disk, back_up(3)).await;
     assert!(third.starts_with("a full backup, because the previous backup was"), "{third}");
-    // What has ended is not begun anew.
+    // A completed backup is not repeated.
     assert_eq!(done(&host, &disk, back_up(3)).await, "");
 
     let (store, endpoint) = ("vault".to_owned(), EndpointId::SYSTEM);
@@ -164,7 +164,7 @@ async fn a_backup_says_what_it_followed_and_can_be_restored_elsewhere() {
     let restore = VolumeWork::Restore { store: store.clone(), backup: backup.clone() };
     let new = planned(&host, 2);
     for _ in 0..2 {
-        // As of one that was cut off.
+        // Leave a temporary file behind, as an interrupted restore would.
         fs::create_dir_all(&new.directory).unwrap();
         fs::write(new.directory.join("..restore.qcow2.boot.1.2"), "half").unwrap();
         let report = ask(&host, &new, restore.clone(), GOING).await;
@@ -174,7 +174,7 @@ async fn a_backup_says_what_it_followed_and_can_be_restored_elsewhere() {
         assert_eq!(fs::read_dir(&new.directory).unwrap().count(), 2, "no draft is left");
     }
 
-    // Any volume of the endpoint can have it deleted.
+    // A job on any volume of the endpoint can delete the backup.
     let drop = VolumeWork::DropBackup { store, backup: backup.clone() };
     let why = failed(&host, &new, drop.clone(), JobState::Cancelled).await;
     assert!(why.starts_with("the job was cancelled"), "{why}");
@@ -182,7 +182,7 @@ async fn a_backup_says_what_it_followed_and_can_be_restored_elsewhere() {
     assert_eq!(failed(&host, &new, drop, GOING).await, format!("no backup {backup} in vault"));
 }
 
-/// Its only snapshot is `first`.
+/// Creates a real qcow2 disk with one snapshot, named `first`.
 fn make_with_snapshot(disk: &VolumeDisk) {
     describe(from_ref(disk)).unwrap();
     for words in [&["create", "-q", "-f", "qcow2"][..], &["snapshot", "-c", "first"]] {
@@ -192,11 +192,12 @@ fn make_with_snapshot(disk: &VolumeDisk) {
     }
 }
 
-/// Has the node run this script for `qemu-img`.
+/// Makes the node run `script` instead of `qemu-img`.
 fn replace_tool(host: &mut Host, script: &str) {
     let [text, tool] = ["text", "tool"].map(|name| host.machine.directory.path().join(name));
     fs::write(&text, script).unwrap();
-    // Written by another process: a program that this one has open for writing could not be run.
+    // Let another process write the file: executing a file that this process has open for writing
+    // fails with `ETXTBSY`.
     assert!(Command::new("install").args([&text, &tool]).status().unwrap().success());
     host.around.image_tool = tool;
 }
@@ -215,7 +216,8 @@ async fn a_disk_is_put_back_to_a_snapshot_that_it_has() {
     failed(&host, &disk, revert("second"), GOING).await;
     let why = failed(&host, &disk, revert("first"), JobState::Cancelled).await;
     assert_eq!(why, "the job was cancelled");
-    // A loss of power may have left half of one content and half of the other.
+    // A power loss may have left the disk partially reverted, so the revert must complete despite
+    // the cancellation.
     let begun = disk.directory.join("reverting.json");
     fs::write(&begun, r#"{"format":1,"snapshot":"first"}"#).unwrap();
     let report = ask(&host, &disk, revert("first"), JobState::Cancelled).await;
@@ -271,7 +273,7 @@ async fn a_job_waits_for_an_earlier_one_of_its_volume_on_any_host() {
     let earlier = fs::File::create(lock).unwrap();
     rustix::fs::flock(&earlier, rustix::fs::FlockOperation::LockExclusive).unwrap();
     let (client, _progress, leave) = job_client::JobClient::new();
-    // So it does not wait for long.
+    // Disconnect the client, so that the job does not wait long for the lock.
     leave.send_replace(true);
     let volume = at_work(&disk, snapshot.clone(), GOING);
     assert_eq!(execute(&host.around, volume, None, &client).await, None);
@@ -327,7 +329,7 @@ async fn a_move_that_was_cut_short_after_any_step_goes_on_or_is_undone() {
         });
         assert_eq!(found, [!moves, moves], "after {steps}");
         let clear = |datastore| VolumeWork::Clear { datastore, end: GOING };
-        // The volume itself is never taken for what is left.
+        // Clearing must never mistake the volume itself for a leftover copy.
         for datastore in [from, to, from] {
             done(&host, &disk, clear(datastore)).await;
         }
@@ -366,7 +368,7 @@ async fn what_is_to_end_ends_though_its_other_place_is_gone() {
     }
 }
 
-/// A volume that nobody has started yet moves in name only.
+/// A volume that was never used has no disk, so a move copies no data.
 #[actix_rt::test]
 async fn a_volume_without_a_disk_moves_at_once() {
     let host = Host::new().await;
@@ -463,7 +465,7 @@ async fn a_volume_is_worked_on_under_the_container_that_has_it() {
     let new = other.datastore.volume("main", disk.volume.id);
     assert!(new.join("volume.json").is_file() && new.join("volume.qcow2").is_file());
 
-    // A run that is over is no end of the job.
+    // If the holder's run has ended, the stream fails without a final job report.
     let mut early = begin(snapshot, 0).await;
     early.accepted().await;
     let end = early.next().await;

@@ -1,4 +1,4 @@
-//! What schedulers ask about volumes.
+//! Tests of the volume requests that schedulers send.
 
 use super::*;
 use crate::stage::write_disk;

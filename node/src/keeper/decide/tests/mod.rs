@@ -15,7 +15,7 @@ fn fence(grace_seconds: u32) -> Fence {
     Fence { number: NUMBER, runs: vec![run] }
 }
 
-/// Two datastores, and one run on the first.
+/// A host with two datastores and one run, whose disks are on the first datastore.
 struct Host {
     keeper: Keeper,
     promise: Promise,
@@ -23,7 +23,7 @@ struct Host {
 }
 
 impl Host {
-    /// Both leases were renewed at 0.
+    /// Creates a host whose two leases were renewed at time 0.
     fn new(promise: Promise) -> Host {
         let mut host = Host { keeper: Keeper::new(POLICY, 2, 0), promise, activity: None };
         host.renew(0, &[]);
@@ -32,7 +32,8 @@ impl Host {
         host
     }
 
-    /// The first datastore answers whatever is open, the second never again.
+    /// Completes any pending renewal on the first datastore. The second datastore responds only at
+    /// time 0.
     fn renew(&mut self, now: Millis, fences: &[Fence]) -> Option<Renewal> {
         let renewals = self.keeper.renewals(now);
         self.keeper.renewed(0, Some(fences), now);
@@ -147,7 +148,7 @@ fn there_is_no_grace_beyond_the_lease_nor_after_it() {
     host.renew(1_000, &[fence(60)]);
     host.check(8_999, None);
     host.check(9_000, Some(KeeperStep::Kill));
-    // The keeper stood still, and hears of the renewal before it looks at the time.
+    // After a stall, the keeper processes the renewal before it notices that the lease had expired.
     let mut host = Host::new(Promise::ExactlyOne);
     host.renew(30_000, &[fence(60)]);
     host.check(30_000, Some(KeeperStep::Kill));
@@ -165,7 +166,8 @@ fn an_at_least_one_that_may_have_overlapped_is_left_to_the_node_for_a_moment() {
 
 #[test]
 fn the_node_gets_the_same_time_to_kill_an_at_least_one_whatever_made_it_due() {
-    // The datastore that has the fence, the grace, when the fence is read, and when the run is due.
+    // Columns: case, datastore with the fence, grace period, time the fence is read, time the run
+    // must stop.
     let cases = [
         ("a fence without grace", 0, 0, 1_000, 1_000),
         ("the grace ends", 0, 3, 1_000, 4_000),

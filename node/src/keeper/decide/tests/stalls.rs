@@ -1,4 +1,5 @@
-//! A keeper and a witness around one datastore, where anything may take any time.
+//! Simulates a keeper and a witness that share one datastore, with arbitrary delays in every
+//! operation.
 
 use super::*;
 use crate::witness::judge::{LeaseJudge, LeaseReading};
@@ -8,24 +9,27 @@ use proptest::prelude::*;
 
 const TICK: Millis = 100;
 
-/// What goes on for a number of ticks.
+/// The I/O speeds and faults that apply for a number of ticks.
 #[derive(Clone, Copy, Debug)]
 struct Weather {
     ticks: u64,
-    /// How many parts of a renewal are done in a tick: the write, the look, the answer.
+    /// Renewal steps completed per tick. The steps are: write the lease, read the fences, return
+    /// the result.
     keeper_io: u8,
-    /// The same of the witness: the fence, the read, the answer.
+    /// Witness steps completed per tick. The steps are: write the fence, read the lease, return the
+    /// result.
     witness_io: u8,
-    /// Renewals fail, after they were written.
+    /// Renewals report a failure even though the lease was written.
     fails: bool,
-    /// The datastore is full, so leases are withdrawn instead.
+    /// The datastore is full, so the lease is withdrawn instead of renewed.
     full: bool,
-    /// The leader wants the fence.
+    /// The leader asks the witness to write the fence.
     fences: bool,
     lease_ms: Millis,
     restarts: bool,
     leaves: bool,
-    /// Only with a watchdog: the keeper does not get to run, or signals do nothing.
+    /// The keeper is not scheduled. This fault and `ignores_signals` apply only on a host with a
+    /// watchdog.
     stalled: bool,
     deaf: bool,
 }
@@ -70,11 +74,11 @@ enum Reader {
 
 struct World {
     now: Millis,
-    /// `None` once it has left, or the host was reset.
+    /// `None` after the keeper has exited or the host was reset.
     keeper: Option<Keeper>,
     writer: Writer,
     activity: Activity,
-    /// When the watchdog resets the host, if there is one.
+    /// Time at which the watchdog resets the host. `None` without a watchdog.
     reset_at: Option<Millis>,
     lease: Option<LeaseReading>,
     counter: u64,
@@ -82,7 +86,7 @@ struct World {
     fenced: bool,
     judge: LeaseJudge,
     reader: Reader,
-    /// A witness has said that the run has ended.
+    /// The witness has reported proof that the run has stopped.
     proved: bool,
 }
 
@@ -154,7 +158,8 @@ impl World {
         if let Some(at) = self.reset_at.as_mut().filter(|_| decision.reset_at > self.now) {
             *at = decision.reset_at;
         }
-        // One that leaves lets go of the watchdog, and a kill that was sent takes effect in the end.
+        // An exiting keeper disarms the watchdog. A kill signal that it has sent eventually takes
+        // effect.
         if decision.over && !deaf {
             assert_ne!(self.activity, Activity::Frozen, "it is left frozen");
             (self.keeper, self.reset_at) = (None, None);
@@ -199,7 +204,7 @@ impl World {
         };
     }
 
-    /// As fast as a clock may be.
+    /// The witness's clock, which runs fast by the maximum tolerated drift.
     fn witness_now(&self) -> Millis {
         77_000 + self.now * 102 / 100
     }
