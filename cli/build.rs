@@ -1,7 +1,7 @@
-//! Puts the static guest agent where `setup::assets` embeds it.
+//! Places the static guest agent where `setup::assets` embeds it.
 //!
-//! `BERTH_AGENT` names one that is built already. Otherwise the feature `agent` builds it, with a second Cargo:
-//! it needs other compiler flags than the rest. Without either, the file is empty.
+//! `BERTH_AGENT` may name a prebuilt agent. Otherwise the feature `agent` builds the agent in a
+//! nested Cargo run, because it needs different compiler flags. Without either, the file is empty.
 
 use std::error::Error;
 use std::path::{Path, PathBuf};
@@ -41,7 +41,7 @@ fn build(target: &Path) -> Result<Vec<u8>, Box<dyn Error>> {
         TARGET,
     ]);
     cargo.arg("--target-dir").arg(target).current_dir("..").env("RUSTFLAGS", FLAGS);
-    // The second is set under `cargo clippy`.
+    // `cargo clippy` sets `RUSTC_WORKSPACE_WRAPPER`.
     cargo.env_remove("CARGO_ENCODED_RUSTFLAGS").env_remove("RUSTC_WORKSPACE_WRAPPER");
     if !cargo.status()?.success() {
         return Err("the guest agent could not be built".into());

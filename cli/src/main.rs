@@ -232,8 +232,8 @@ enum ConfigVerb {
 fn main() -> ExitCode {
     let matches = help::grouped(Arguments::command()).get_matches();
     let arguments = Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
-    // The HTTP client wants one for the whole process; ours are named where they are used. It fails
-    // only where one is set, and then there is one.
+    // The HTTP client needs a process-wide crypto provider; berth's own TLS configs specify theirs
+    // explicitly. This fails only if a provider is already installed.
     let _set = rustls::crypto::ring::default_provider().install_default();
     match run(arguments) {
         Ok(()) => ExitCode::SUCCESS,
@@ -245,8 +245,8 @@ fn main() -> ExitCode {
 }
 
 impl Verb {
-    /// Whether it writes a cell's state: the passwords of container VMs are in it, and nobody else on the
-    /// machine may read it.
+    /// Returns true if the subcommand writes cell state, which contains container secrets and must
+    /// not be readable by other users.
     fn keeps_secrets(&self) -> bool {
         matches!(self, Verb::Scheduler(_) | Verb::Backup(_) | Verb::Restore(_) | Verb::Recover(_))
     }
@@ -254,7 +254,8 @@ impl Verb {
 
 fn run(arguments: Arguments) -> Result<()> {
     let log_format = arguments.log_format;
-    // Processes tell what they do; commands speak for themselves and log only trouble.
+    // Daemons log their activity. Other commands print their own output and log only warnings and
+    // errors.
     let start_logging = |filter| berth_cli_base::logging::start(log_format, filter);
     if arguments.verb.keeps_secrets() {
         rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));

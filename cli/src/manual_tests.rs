@@ -1,4 +1,5 @@
-//! The command line against the manual: the generated reference, and the commands in pages and help.
+//! Checks the command line against the manual: the generated reference, and the example commands in
+//! pages and help.
 
 use crate::Arguments;
 use crate::help::GROUPS;
@@ -14,7 +15,7 @@ const INTRODUCTION: &str = "\
 Every subcommand of `berth`. The sections after the table explain the syntax that they share.
 ";
 
-/// Shared flags must not have the name of a subcommand's own flag.
+/// A shared flag must not have the same name as a subcommand's own flag.
 #[test]
 fn the_command_line_is_consistent() {
     Arguments::command().debug_assert();
@@ -29,7 +30,7 @@ fn the_cli_reference_is_current() {
         let links: Vec<_> = names.iter().map(|name| format!("[{name}](#berth-{name})")).collect();
         writeln!(page, "| {title} | {} |", links.join(", ")).unwrap();
     }
-    // The options of every subcommand that calls the API are listed once.
+    // The connection options, which all API subcommands share, are listed only once.
     let api = <crate::verbs::connection::Connection as clap::Args>::augment_args(Command::new(""));
     let api: Vec<_> = api.get_arguments().map(Arg::get_id).collect();
     let get = root.find_subcommand("get").unwrap();
@@ -84,7 +85,8 @@ fn assert_parse(commands: impl IntoIterator<Item = (String, String)>) {
     assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
-/// The `berth` commands in a page's code blocks. In a block with prompts, other lines are output.
+/// Extracts the `berth` commands from a page's code blocks. In a block with `$` prompts, lines
+/// without a prompt are output.
 fn commands(page: &str) -> Vec<String> {
     let whole_lines = page.replace("\\\n", " ");
     let blocks = whole_lines.split("```").skip(1).step_by(2);

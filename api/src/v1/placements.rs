@@ -28,12 +28,13 @@ use berth_scheduler::{Fleet, PlaceAnswer, PlaceItemRequest, PlaceMode, PlaceRequ
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long a decision and its commit may take, waiting apart.
+/// Deadline for a decision and its commit, not counting the time that `?wait` adds.
 const DEADLINE: Duration = Duration::from_secs(20);
-/// Hosts whose own reasons are told if the request does not say: of one, and of each of many.
+/// Default number of hosts whose refusal reasons are listed: for a single request, and for each
+/// item of a batch or gang.
 const EXPLAIN_ONE: u32 = 32;
 const EXPLAIN_MANY: u32 = 0;
-/// Items of one endpoint's credentials that are in progress: an eighth of the default queue.
+/// Maximum number of placement items in progress per tenant: an eighth of the default queue.
 const TENANT_ITEMS_MAX: usize = 8192;
 
 const fn id(example: &'static str) -> Parameter {
@@ -263,8 +264,8 @@ async fn create(call: Call) -> Result<HttpResponse, Problem> {
         wish.concerns(owner);
         distinct_specs(fleet, &wish, owner, &items)
     };
-    // Names change seldom, and apply looks again: what this replica has will do, unless it has yet
-    // to hear of one.
+    // Names rarely change and apply validates them again, so try this replica's local state first.
+    // Fall back to a linearizable read if a name is unknown.
     let (wishes, items) = match resolved(&newest(&call.api)) {
         Err(problem) if problem.kind == ProblemKind::NotFound => {
             resolved(&reading(&call).await?.fleet)?
@@ -308,7 +309,7 @@ async fn create(call: Call) -> Result<HttpResponse, Problem> {
     }
     let mut view = decided(&fleet, &wishes, &asked, &answer, gang.filter(|_| hold));
     if call.caller.endpoint.is_some() {
-        // They may belong to other tenants.
+        // Preemption victims may belong to other tenants.
         view.items.iter_mut().for_each(|item| item.victims.clear());
     }
     let held = hold && view.placed > 0;
@@ -316,7 +317,8 @@ async fn create(call: Call) -> Result<HttpResponse, Problem> {
     Ok(HttpResponse::build(status).json(view))
 }
 
-/// Ids follow from the key, so another's reservation is that of another request with the key.
+/// Maps a submit error to a problem. Reservation ids derive from the idempotency key, so
+/// `OtherReservation` means that the key was reused.
 fn submit_problem(error: SubmitError) -> Problem {
     match error {
         SubmitError::Rejected(Rejection::OtherReservation(_)) => Rejection::KeyReused.into(),
@@ -335,11 +337,12 @@ fn submit_problem(error: SubmitError) -> Problem {
     }
 }
 
-/// Shapes seen lately that an item is held against before it counts as another: requests of many
-/// have few.
+/// Number of recent distinct specs with which an item is compared for deduplication. Large requests
+/// usually have few distinct specs.
 const SHAPES_TRIED: usize = 8;
 
-/// Each shape once, and which item has which.
+/// Deduplicates the specs of `items`. Returns the specs, and for each item a request with the index
+/// of its spec.
 fn distinct_specs(
     fleet: &Fleet,
     wish: &WriteRequest,
@@ -379,7 +382,7 @@ fn distinct_specs(
     Ok((wishes, placed))
 }
 
-/// Which of many is meant.
+/// Prefixes `problem` with the index of the batch or gang item that caused it.
 fn within(mut problem: Problem, position: usize) -> Problem {
     problem.detail = format!("[{position}] {}", problem.detail);
     problem.at = problem.at.map(|at| format!("[{position}].{at}"));

@@ -131,7 +131,8 @@ async fn put(call: Call) -> Result<HttpResponse, Problem> {
     Ok(write_response(StatusCode::OK, &etag.0, &show::cluster_policy(&fleet, cluster)))
 }
 
-/// The same for a request that comes again, whatever it changed before.
+/// Builds the command that sets the policy. A retried request builds an identical command, even if
+/// its first attempt took effect.
 fn set(fleet: &Fleet, cluster: ClusterId, wanted: PolicyRequest) -> Result<CommandBody, Problem> {
     let ports = wanted.published_ports.unwrap_or_default();
     let present = fleet.cluster(cluster).ok_or_else(|| gone("cluster"))?;
@@ -149,7 +150,8 @@ fn set(fleet: &Fleet, cluster: ClusterId, wanted: PolicyRequest) -> Result<Comma
     }
 }
 
-/// That of a cluster that is made: what is no part of it comes with the first change.
+/// Builds the policy of a new cluster. A non-default `published_ports` is not part of the policy
+/// and can be set only by a later update.
 pub fn policy_of_new(fleet: &Fleet, wanted: PolicyRequest) -> Result<ClusterPolicy, Problem> {
     let has_levels = fleet.feature_level() >= FeatureLevel::CPU_LEVELS;
     let cpu_model = if has_levels { AUTO } else { CpuLevel::V2.model() };
@@ -163,7 +165,7 @@ pub fn policy_of_new(fleet: &Fleet, wanted: PolicyRequest) -> Result<ClusterPoli
     }
 }
 
-/// A policy as a client wrote it. `cpu_model` applies if it names none.
+/// Converts a request into a policy. `cpu_model` is the default if the request has no CPU model.
 fn policy(fleet: &Fleet, wanted: PolicyRequest, cpu_model: &str) -> Result<ClusterPolicy, Problem> {
     let cpu_model = wanted.cpu_model.unwrap_or_else(|| cpu_model.to_owned());
     let is_new = cpu_model == AUTO || CpuLevel::named(&cpu_model).is_some();

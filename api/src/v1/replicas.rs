@@ -213,7 +213,7 @@ mod tests {
     use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
     proptest::proptest! {
-        /// What the document lets through, the handler takes.
+        /// The handler must parse every address that the OpenAPI pattern accepts.
         #[test]
         fn every_address_that_fits_the_document_can_be_parsed(
             text in proptest::string::string_regex(bounds::ADDRESS.trim_matches(['^', '$'])).unwrap(),
@@ -222,13 +222,13 @@ mod tests {
             proptest::prop_assert!(text.len() <= bounds::ADDRESS_MAX as usize, "{text}");
         }
 
-        /// And no address that a listener may have is kept out.
+        /// The OpenAPI pattern must accept every address that a listener may have.
         #[test]
         fn every_address_as_it_is_written_fits_the_document(
             four: u32, six: u128, port in 1..=u16::MAX,
         ) {
             let pattern = Regex::new(bounds::ADDRESS).unwrap();
-            // `0.0.0.0/8` names no machine.
+            // Avoid `0.0.0.0/8`, which contains no host address.
             let four = IpAddr::from(Ipv4Addr::from_bits(four | 1 << 24));
             for address in [four, IpAddr::from(Ipv6Addr::from_bits(six | 1 << 127))] {
                 let text = SocketAddr::from((address, port)).to_string();

@@ -25,14 +25,15 @@ pub struct WriteRequest {
     pub principal: Principal,
     pub request_id: RequestId,
     pub traceparent: Option<String>,
-    /// What the client's idempotency key comes to, or a fresh draw.
+    /// Seed for derived ids: the hash of the idempotency key, or of the random request id if there
+    /// is no key.
     seed: [u8; 32],
-    /// Whether the client sent a key.
+    /// True if the client sent an idempotency key.
     keyed: bool,
     concerned: ConcernedEndpoint,
 }
 
-/// In the extensions of a request: the first endpoint whose objects it changes, for the audit log.
+/// Request extension for the audit log: the first endpoint whose objects the request changes.
 #[derive(Clone, Debug, Default)]
 pub struct ConcernedEndpoint(pub Arc<OnceLock<EndpointId>>);
 
@@ -44,7 +45,8 @@ impl WriteRequest {
         let traceparent = text(call.request.headers(), "traceparent")
             .filter(|text| text.len() <= 128)
             .map(str::to_owned);
-        // Each tenant has its own keys. A header cannot contain the separator.
+        // Idempotency keys are scoped per tenant. A header value cannot contain the newline
+        // separator.
         let key = call.text("Idempotency-Key").map(|key| match call.caller.endpoint {
             Some(own) => format!("{own}\n{key}"),
             None => key.to_owned(),
@@ -53,7 +55,7 @@ impl WriteRequest {
         Self { concerned, ..Self::with(principal, request_id, traceparent, key.as_deref()) }
     }
 
-    /// Names the endpoint in the audit log. Submitting a command for an endpoint does that too.
+    /// Records `endpoint` in the audit log. Submitting a command for an endpoint does so too.
     pub fn concerns(&self, endpoint: EndpointId) {
         if endpoint != EndpointId::SYSTEM {
             self.concerned.0.get_or_init(|| endpoint);
@@ -80,22 +82,24 @@ impl WriteRequest {
         }
     }
 
-    /// The same request, whose commands are applied every time they are sent.
+    /// Drops the idempotency key, so that the request's commands are applied every time they are
+    /// submitted.
     pub fn without_key(self) -> Self {
         Self { keyed: false, ..self }
     }
 
-    /// Whether the client can ask again and mean the same.
+    /// Returns true if the client sent an idempotency key and so may retry the request.
     pub fn may_be_repeated(&self) -> bool {
         self.keyed
     }
 
-    /// Whether `fleet` remembers that a step of this very request was done before.
+    /// Returns true if `fleet` records that an earlier attempt of this request completed `step`.
     pub fn has_done(&self, fleet: &Fleet, step: &str) -> bool {
         self.keyed && fleet.has_done(&self.key(step))
     }
 
-    /// What is to be removed; nothing if this very request has removed it before.
+    /// Returns the object to remove, or `None` if an earlier attempt of this request already
+    /// removed it in `step`.
     pub fn left<T>(
         &self,
         fleet: &Fleet,
@@ -114,20 +118,20 @@ impl WriteRequest {
         IdempotencyKey::from_bytes(self.derive_short(step))
     }
 
-    /// 32 bytes for `purpose`, the same for every request with this idempotency key: a repeated
-    /// request asks for the very same object, so its second command is seen to be the first.
+    /// Derives 32 bytes for `purpose` from the idempotency key. A retry derives the same ids, so
+    /// its command is recognized as a duplicate.
     pub fn derive(&self, purpose: &str) -> [u8; 32] {
         sha2::Sha256::new().chain_update(self.seed).chain_update(purpose).finalize().into()
     }
 
-    /// Sixteen of them, for ids that are so long.
+    /// Like [`WriteRequest::derive`], for 16-byte ids.
     pub fn derive_short(&self, purpose: &str) -> [u8; 16] {
         let mut bytes = [0; 16];
         bytes.copy_from_slice(&self.derive(purpose)[..16]);
         bytes
     }
 
-    /// Commits one command of the request; `step` tells its commands apart.
+    /// Commits one command of the request. `step` distinguishes the commands of one request.
     pub async fn submit(
         &self,
         api: &Api,
@@ -138,7 +142,7 @@ impl WriteRequest {
         self.submit_if(api, endpoint, step, None, body).await
     }
 
-    /// The same, if the object is still what the client saw.
+    /// Like [`WriteRequest::submit`], but fails if `condition` does not hold.
     pub async fn submit_if(
         &self,
         api: &Api,
@@ -175,21 +179,22 @@ fn text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     headers.get(name).and_then(|value| value.to_str().ok())
 }
 
-/// A fleet as new as the request demands.
+/// Reads the fleet with the consistency that the request specifies.
 pub async fn reading(call: &Call) -> Result<Reading, Problem> {
     let consistency = if call.is_stale() { Consistency::Stale } else { Consistency::Linearizable };
     Ok(call.api.scheduler.read(consistency).await?)
 }
 
-/// What this replica has applied: after a command it holds what the command did.
+/// Returns this replica's latest applied state, which includes every command whose submission has
+/// returned.
 pub fn newest(api: &Api) -> Arc<Fleet> {
     api.scheduler.watch().borrow().clone()
 }
 
-/// What `If-Match` comes to for an object that was last changed at `modified`.
+/// Converts `If-Match` into a condition on an object that was last changed at index `modified`.
 ///
-/// A tag names a state of the fleet: the object is what the client saw if it was not changed
-/// since. Apply holds the condition again, so nothing slips in between.
+/// An ETag names a revision of the fleet. The condition holds if the object has not changed since
+/// that revision. Apply checks the condition again, so no concurrent change is missed.
 pub fn condition(
     call: &Call,
     fleet: &Fleet,
@@ -198,14 +203,16 @@ pub fn condition(
 ) -> Result<Option<Condition>, Problem> {
     let Some(tags) = call.text("If-Match").filter(|tag| *tag != "*") else { return Ok(None) };
     let seen = newest_tagged_revision(fleet, tags)?;
-    // Where it was changed since, apply says so: it knows a request that it has done already.
+    // If the object has changed since, let apply reject the command: only apply can recognize a
+    // retry of a completed request.
     let modified = if seen.index >= modified { modified } else { seen.index };
     Ok(Some(Condition { subject, modified }))
 }
 
-/// The newest state of the fleet that a client's tags name.
+/// Returns the newest revision among the client's ETags.
 pub fn newest_tagged_revision(fleet: &Fleet, tags: &str) -> Result<Revision, Problem> {
-    // Of several the newest says the most; of tags that are not ours, none is the object's.
+    // The newest ETag is the most likely to match. An ETag that this cell did not issue never
+    // matches.
     let seen =
         tags.split(',').map(|tag| parse_revision(fleet, tag.trim().trim_matches('"'), "If-Match"));
     let seen =
@@ -223,7 +230,7 @@ pub fn newest_tagged_revision(fleet: &Fleet, tags: &str) -> Result<Revision, Pro
     Ok(seen)
 }
 
-/// A revision that a client gave back.
+/// Parses a revision that a client sent back. `parameter` names its source, for the error message.
 pub fn parse_revision(fleet: &Fleet, text: &str, what: &str) -> Result<Revision, Problem> {
     let unknown = || {
         Problem::new(
@@ -235,8 +242,8 @@ pub fn parse_revision(fleet: &Fleet, text: &str, what: &str) -> Result<Revision,
     Revision::parse(text, cell).map_err(|_| unknown())
 }
 
-/// A resource with its ETag, or 304 if the client has it already; cut down to the `fields` that
-/// were asked for.
+/// Responds with a resource and its ETag, projected onto the requested `fields`, or with 304 if
+/// `If-None-Match` matches.
 pub fn read_response<T: Serialize>(
     call: &Call,
     reading: &Reading,
@@ -260,7 +267,7 @@ pub fn read_response<T: Serialize>(
     with_freshness(response, reading)
 }
 
-/// The answer with what this replica knew, and how old that may be.
+/// Adds the headers that report this replica's applied index and the maximum age of the read.
 pub fn with_freshness(mut response: HttpResponse, reading: &Reading) -> HttpResponse {
     let age = u64::try_from(reading.age.as_millis()).unwrap_or(u64::MAX);
     for (name, value) in [("berth-applied-index", reading.index), ("berth-age-ms", age)] {
@@ -269,7 +276,7 @@ pub fn with_freshness(mut response: HttpResponse, reading: &Reading) -> HttpResp
     response
 }
 
-/// The members that were named; of a list, of each item.
+/// Projects a resource, or each item of a list, onto the comma-separated field `names`.
 fn cut<T: Serialize>(resource: &T, names: &str) -> serde_json::Value {
     let names: Vec<&str> = names.split(',').collect();
     let mut value = serde_json::to_value(resource).unwrap_or_default();
@@ -282,7 +289,7 @@ fn cut<T: Serialize>(resource: &T, names: &str) -> serde_json::Value {
     }
 }
 
-/// The answer to a write that made or changed an object.
+/// Builds the response, with an ETag, to a write that created or changed an object.
 pub fn write_response<T: Serialize>(
     status: actix_web::http::StatusCode,
     etag: &str,
@@ -295,7 +302,7 @@ pub fn write_response<T: Serialize>(
     response
 }
 
-/// Adds where the new object is found.
+/// Adds the `Location` header of a new object.
 pub fn with_location(mut response: HttpResponse, path: &str) -> HttpResponse {
     if let Ok(value) = HeaderValue::from_str(path) {
         response.headers_mut().insert(HeaderName::from_static("location"), value);

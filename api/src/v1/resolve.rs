@@ -25,12 +25,12 @@ use berth_scheduler::Fleet;
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
-/// What an endpoint's container VMs get that do not say.
+/// Returns an endpoint's default resources for container VMs.
 pub fn defaults(fleet: &Fleet, owner: EndpointId) -> EndpointDefaults {
     fleet.endpoint(owner).map_or_else(EndpointDefaults::default, |found| found.defaults.clone())
 }
 
-/// What is asked of a place, disks and networks beside.
+/// Resolves a requested demand, except for its disks and networks.
 fn demand(
     fleet: &Fleet,
     owner: EndpointId,
@@ -40,7 +40,7 @@ fn demand(
     let machine_memory = wanted.machine_memory_bytes.map(Bytes);
     let memory = match (wanted.memory_bytes, machine_memory) {
         (Some(memory), _) => Bytes(memory),
-        // As much of the machine as its guest leaves.
+        // The container gets the VM's memory minus the guest's overhead.
         (None, Some(whole)) => whole.saturating_sub(guest_overhead(whole)),
         (None, None) => defaults.memory,
     };
@@ -96,7 +96,7 @@ fn demand(
     Ok(demand)
 }
 
-/// A priority above the default would let a tenant preempt the container VMs of others.
+/// Rejects a tenant's priority above the default, which could preempt other tenants' container VMs.
 pub fn check_priority(caller: &Caller, demand: &Demand) -> Result<(), Problem> {
     if caller.endpoint.is_none() || demand.priority <= 0 {
         return Ok(());
@@ -110,14 +110,15 @@ fn contradiction(member: &str, detail: String) -> Problem {
     Problem::new(ProblemKind::Contradiction, format!("{at}: {detail}")).at(at)
 }
 
-/// What is to be placed.
+/// Resolves one item of a placement request.
 pub fn placement(
     fleet: &Fleet,
     owner: EndpointId,
     item: PlacementItem,
 ) -> Result<PlacementSpec, Problem> {
     let PlacementItem { demand: wanted, disks, networks, labels } = item;
-    // A placement has the delta that it names, and none of its endpoint's.
+    // A placement has a delta disk only if it requests one. The endpoint's default size does not
+    // apply.
     let defaults = EndpointDefaults { disk: Bytes::ZERO, ..defaults(fleet, owner) };
     let mut demand = demand(fleet, owner, wanted, &defaults)?;
     let mut names = BTreeSet::new();
@@ -149,7 +150,7 @@ pub struct Resolved {
     pub image: Image,
 }
 
-/// A create request as a container VM of its owner's.
+/// Resolves a create request into a new container VM and its owner.
 pub fn container_vm(
     caller: &Caller,
     fleet: &Fleet,
@@ -161,7 +162,7 @@ pub fn container_vm(
     let id = ContainerId::from_bytes(wish.derive("container id"));
     let name = match &body.name {
         Some(name) => name::checked(name)?.to_owned(),
-        // The id is as good as random, so names seldom meet; a repeated request makes the same.
+        // The id is pseudorandom, so names rarely collide. A retry generates the same name.
         None => name::generate(name_seed(id), 1),
     };
     let held =
@@ -169,7 +170,7 @@ pub fn container_vm(
     let mut defaults = defaults(fleet, owner);
     let mut asked = body.demand;
     if let Some(held) = held {
-        // What it does not say, it takes from what is held for it.
+        // Unspecified resources default to the reservation's.
         let held = &held.wish.demand;
         defaults.cpu = held.cpu;
         defaults.memory = held.memory;
@@ -195,7 +196,8 @@ pub fn container_vm(
             ));
         }
         Some(_) => demand.cluster = labelled,
-        // Its reservation has chosen the host, whatever the endpoint's default is.
+        // The reservation has already chosen the host, so the endpoint's default cluster does not
+        // apply.
         None if held.is_some() && !has_cluster => demand.cluster = None,
         None => {}
     }
@@ -236,7 +238,7 @@ pub fn container_vm(
     Ok(Resolved { owner, new, image })
 }
 
-/// `known`: all hosts know networks.
+/// Resolves the network mode. `networks_supported` is true if all hosts support networks.
 fn network(
     asked: Option<NetworkKind>,
     owner: EndpointId,
@@ -253,8 +255,8 @@ fn network(
     }
 }
 
-/// On its owner's `bridge`, where it begins to speak with the outside and nobody with it. A machine with
-/// QEMU's own network would reach whatever its host does.
+/// Attaches the VM to its owner's `bridge` with outbound connections only. With QEMU's user-mode
+/// network, the VM would reach everything that its host reaches.
 fn outbound(owner: EndpointId) -> NetworkMode {
     let nic = Nic {
         network: docker_network::predefined_id(owner, DEFAULT_NETWORK),

@@ -15,7 +15,7 @@ use berth_scheduler::Fleet;
 use berth_wire::pki::ISSUED_DAYS;
 use berth_wire::tls::Role;
 
-/// No certificate is valid for longer. One day more, since a new one is valid a day back.
+/// Maximum lifetime of a certificate, plus one day because a new certificate is backdated by a day.
 const LONGEST_MS: u64 = (ISSUED_DAYS as u64 + 1) * 24 * 60 * 60 * 1000;
 
 pub const OPERATIONS: &[Operation] = &[
@@ -108,7 +108,8 @@ pub(super) async fn submit(
     stored.ok_or_else(|| Problem::not_found("the revocation has already expired"))
 }
 
-/// Who could not have a certificate was misspelt, and the one who was meant would still be let in.
+/// Rejects a subject that could not have a certificate. Such an id is a typo, and the intended
+/// subject would keep its access.
 pub(super) fn check(role: CertifiedRole, id: &str, fleet: &Fleet) -> Result<(), Problem> {
     let wrong = |detail: &str| Err(Problem::new(ProblemKind::Contradiction, detail).at("id"));
     match role {
@@ -143,7 +144,8 @@ pub(super) const fn certified(role: CertifiedRole) -> Role {
     }
 }
 
-/// `None` for monitors, which are listed apart, and for a role that this build does not know.
+/// Returns `None` for monitors, which are listed separately, and for a role that this build does
+/// not know.
 fn show(holder: &CertificateSubject, revocation: &Revocation) -> Option<RevocationView> {
     let roles = [
         CertifiedRole::Scheduler,

@@ -35,9 +35,10 @@ const ONE: ResponseSpec = ResponseSpec {
     etag: true,
 };
 
-/// The number of rules beyond which a tenant cannot create more itself.
+/// Maximum number of rules up to which a tenant may create its own.
 const TENANT_RULES_MAX: usize = 256;
-/// The label of a rule that its tenant may change. Any other may be a limit that an operator set.
+/// Label that marks a rule as editable by its tenant. A rule without the label may be a limit that
+/// an operator set.
 const TENANT_MANAGED: &str = "berth.tenant-managed";
 const KINDS: &[&str] =
     &["together", "apart", "at-most", "spread", "near", "away", "hosts", "datastores"];
@@ -187,7 +188,8 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
     let reading = reading(&call).await?;
     let fleet = &reading.fleet;
     let rule = lookup::rule(&call.caller, fleet, call.path("rule"))?;
-    // What breaks it changes with what is placed, so the fleet's revision is the resource's.
+    // The view includes violations, which change with placements, so the ETag is the fleet's
+    // revision.
     let etag = revision(fleet, fleet.index());
     Ok(read_response(&call, &reading, &etag.0, &show::rule(fleet, rule, true)))
 }

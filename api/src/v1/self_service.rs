@@ -22,7 +22,8 @@ use berth_wire::tls::{Peer, Role};
 
 pub const ROLES: [Role; 2] = [Role::Node, Role::Scheduler];
 
-/// The handlers of operations whose subject is in the body go on with [`require`].
+/// Admits a node or scheduler to a self-service operation. If the operation's subject is in the
+/// body, the handler must also call [`require`].
 pub async fn admit(
     operation: &str,
     peer: &Peer,
@@ -47,7 +48,8 @@ pub async fn admit(
     Ok(access::identify(&api.scheduler, shown, Consistency::Linearizable).await?)
 }
 
-/// Whether the caller is the holder of that role and id. A process that is not is refused.
+/// Returns true if the caller's certificate has this role and id. Refuses a node or scheduler with
+/// a different identity.
 pub fn require(call: &Call, role: Role, id: &str) -> Result<bool, Denied> {
     let Principal::Certificate(Certificate { holder, .. }) = &call.caller.principal else {
         return Ok(false);

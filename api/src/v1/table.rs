@@ -1,4 +1,4 @@
-//! The table of all operations, and the routes that are made of it.
+//! The table of all `/v1` operations, and the routes built from it.
 
 use super::call::Call;
 use super::document::{self, Document};
@@ -24,7 +24,7 @@ use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Every operation, resource by resource.
+/// All operations, grouped by resource.
 const OPERATIONS: &[&[Operation]] = &[
     cell::OPERATIONS,
     overview::OPERATIONS,
@@ -73,7 +73,7 @@ pub fn operations() -> impl Iterator<Item = &'static Operation> {
     OPERATIONS.iter().copied().flatten()
 }
 
-/// An operation, its parameters and its body made ready to be held against.
+/// An operation with its parameters and body schema compiled for validation.
 pub struct Route {
     pub operation: &'static Operation,
     pub parameters: Vec<CompiledParameter>,
@@ -114,16 +114,17 @@ fn compiled(
     Ok((body, node))
 }
 
-/// What is served: made once, shared by all workers.
+/// The compiled routes and the OpenAPI document. Built once and shared by all workers.
 pub struct Table {
     routes: BTreeMap<&'static str, Vec<Arc<Route>>>,
-    /// The document as it is sent.
+    /// The OpenAPI document that is served.
     pub document: Value,
     pub document_text: web::Bytes,
 }
 
 impl Table {
-    /// Fails only where the table contradicts itself, which a test would tell.
+    /// Builds the table. Fails only if the operation definitions are inconsistent, which the tests
+    /// would catch.
     pub fn new() -> Result<Self, String> {
         let document = Document::new(operations());
         let mut routes: BTreeMap<&'static str, Vec<Arc<Route>>> = BTreeMap::new();
@@ -142,10 +143,10 @@ impl Table {
         self.routes.values().flatten().map(|route| &**route)
     }
 
-    /// Adds every route of the table, and nothing else.
+    /// Registers every route of the table with actix.
     pub fn configure(&self, config: &mut web::ServiceConfig) {
-        // Routes are tried in turn, and a plain path costs a comparison where one with names costs
-        // a regular expression.
+        // Routes are tried in order. Register static paths first: they cost a string comparison,
+        // while paths with parameters cost a regex match.
         let (plain, named): (Vec<_>, Vec<_>) =
             self.routes.iter().partition(|(path, _)| !path.contains('{'));
         for (path, routes) in plain.into_iter().chain(named) {
@@ -202,7 +203,7 @@ async fn answer(
     answer
 }
 
-/// Who asks, if they may. Before anything else of the request is looked at.
+/// Authenticates and authorizes the caller. Runs before the rest of the request is parsed.
 async fn admit(
     operation: &Operation,
     request: &HttpRequest,
@@ -213,7 +214,7 @@ async fn admit(
     if need == RequiredAccess::Nothing {
         return Ok(Caller::nobody());
     }
-    // What could not be told of a connection is not its client's gain.
+    // A connection without identity data is treated as anonymous.
     let connection = request.conn_data::<Connection>().unwrap_or(&Connection::Anonymous);
     let header = |name: &str| request.headers().get(name).map(|value| value.to_str().unwrap_or(""));
     if let Connection::Certified(peer) = connection
@@ -247,7 +248,8 @@ async fn admit(
     Ok(caller)
 }
 
-/// Whether a request that a tenant may send scans all hosts, all containers or the audit log.
+/// Returns true if a request that a tenant may send scans all hosts, all containers or the audit
+/// log.
 fn is_costly(operation: &Operation, request: &HttpRequest) -> bool {
     match operation.id {
         "createRule" | "putRule" | "deleteRule" | "explainCluster" | "listAuditEntries"
@@ -257,7 +259,7 @@ fn is_costly(operation: &Operation, request: &HttpRequest) -> bool {
     }
 }
 
-/// How new an answer must be. An operation that knows no such parameter refuses it later.
+/// Returns the requested read consistency. An operation without that parameter rejects it later.
 fn wanted(request: &HttpRequest) -> Consistency {
     let mut query = form_urlencoded::parse(request.query_string().as_bytes());
     match query.any(|(name, value)| name == "consistency" && value == "stale") {
@@ -266,7 +268,7 @@ fn wanted(request: &HttpRequest) -> Consistency {
     }
 }
 
-/// The methods that a path knows.
+/// Returns the value of the `Allow` header for a path.
 fn allow(routes: &[Arc<Route>]) -> String {
     let mut names: Vec<&str> = routes.iter().map(|route| route.operation.verb.name()).collect();
     if names.contains(&"GET") {

@@ -49,7 +49,7 @@ pub const OPERATIONS: &[Operation] = &[
         needs: RequiredAccess::Endpoint(Access::Admin),
         tag: "tokens",
         summary: "Create a token. Its secret is returned only once.",
-        // No idempotency key: the answer to a repeated request could not hold the secret again.
+        // No idempotency key: the secret is not stored, so a retry could not return it.
         parameters: &[],
         body: Some(Body {
             schema: schema_of::<TokenRequest>,
@@ -150,13 +150,13 @@ async fn create(call: Call) -> Result<HttpResponse, Problem> {
     ))
 }
 
-/// A tenant's token cannot create one that outlives it.
+/// Validates the requested lifetime. A tenant's token cannot create a token that outlives it.
 fn lifetime_ms(call: &Call, fleet: &Fleet, seconds: Option<u64>) -> Result<Option<u64>, Problem> {
     let wanted = seconds.map(|seconds| seconds * 1000);
     let (Some(_), Principal::Token(own)) = (call.caller.endpoint, &call.caller.principal) else {
         return Ok(wanted);
     };
-    // Below this level, names and limits of tokens are those of the whole cell.
+    // Below this feature level, token names and limits are cell-wide instead of per tenant.
     fleet.check_level(FeatureLevel::TENANTS)?;
     let Some(end) = fleet.token(*own).and_then(|token| token.expires_at) else { return Ok(wanted) };
     let left = end.0.saturating_sub(clock::now().0);

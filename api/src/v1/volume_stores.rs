@@ -29,7 +29,7 @@ const LABEL: Parameter = Parameter::path(
 const SPARE: Parameter =
     Parameter::path("label", bounds::NAME, "Label that clients use to select the store.", "spare");
 
-/// Of volumes whose client names none, where the store does not say either.
+/// Default volume size if neither the client nor the store specifies a size.
 const CAPACITY: Bytes = Bytes::gib(1);
 
 const ONE: ResponseSpec = ResponseSpec {

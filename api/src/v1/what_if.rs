@@ -76,7 +76,7 @@ async fn ask(call: Call) -> Result<HttpResponse, Problem> {
     Ok(HttpResponse::Ok().json(view))
 }
 
-/// Asks once it is this request's turn.
+/// Runs a what-if query after acquiring a query permit.
 pub async fn ask_in_turn(call: &Call, question: WhatIfQuery) -> Result<Found, Problem> {
     let _turn = call.api.query_permit().await?;
     Ok(call.api.scheduler.what_if(question).await?)

@@ -1,9 +1,9 @@
-//! The one place where this binary reads a clock.
+//! The only module in which this binary reads a clock.
 
 use berth_model::Timestamp;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-/// For deadlines of waits and backoff of restarts.
+/// Monotonic time, for wait deadlines and restart backoff.
 #[expect(clippy::disallowed_methods, reason = "the binary waits for real processes in real time")]
 pub fn now() -> Instant {
     Instant::now()
@@ -16,8 +16,7 @@ pub fn wall() -> Timestamp {
     Timestamp(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
 }
 
-/// Asks `condition` every 100 ms until it answers `Ok`, or until `limit` has passed; then the last
-/// reason is the answer.
+/// Polls `condition` every 100 ms until it returns `Ok`. After `limit`, returns the last error.
 pub async fn wait_until<T, F>(
     limit: Duration,
     mut condition: impl FnMut() -> F,

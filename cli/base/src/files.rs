@@ -4,7 +4,7 @@ use anyhow::{Context, Result};
 use std::io::Write;
 use std::path::Path;
 
-/// Writes a file so that a reader sees the old content or the new, never a part.
+/// Replaces a file atomically: a reader sees either the old or the new content.
 pub fn replace_file(path: &Path, content: &[u8]) -> Result<()> {
     let mut partial = path.as_os_str().to_owned();
     partial.push(".new");

@@ -6,7 +6,7 @@ use tracing_subscriber::EnvFilter;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
-/// The variable that holds the filter, written as for `RUST_LOG`.
+/// Environment variable that holds the log filter, in `RUST_LOG` syntax.
 pub const FILTER_VARIABLE: &str = "BERTH_LOG";
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
@@ -18,7 +18,7 @@ pub enum LogFormat {
     Json,
 }
 
-/// Starts logging; `default` is the filter where `BERTH_LOG` is not set.
+/// Initializes logging. `default` is the filter if `BERTH_LOG` is not set.
 pub fn start(format: LogFormat, default: &str) -> Result<()> {
     let filter = match std::env::var(FILTER_VARIABLE) {
         Ok(text) if !text.trim().is_empty() => EnvFilter::try_new(&text)
@@ -45,7 +45,7 @@ pub fn start(format: LogFormat, default: &str) -> Result<()> {
 }
 
 impl LogFormat {
-    /// As the flag takes it.
+    /// Returns the format's name as a command-line value.
     pub const fn name(self) -> &'static str {
         match self {
             LogFormat::Text => "text",

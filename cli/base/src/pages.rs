@@ -3,14 +3,14 @@
 use berth_client::view::ListView;
 use berth_client::{ClientError, ListQuery};
 
-/// The items of all pages that `page` gives.
+/// Calls `page` until the list ends, and returns the items of all pages.
 pub async fn all<T>(
     page: impl AsyncFn(ListQuery) -> Result<ListView<T>, ClientError>,
 ) -> Result<Vec<T>, ClientError> {
     all_of(ListQuery::default(), page).await
 }
 
-/// The same, for a query that asks for less than everything.
+/// Like [`all`], but starts from `query`, which may contain filters.
 pub async fn all_of<T>(
     mut query: ListQuery,
     page: impl AsyncFn(ListQuery) -> Result<ListView<T>, ClientError>,

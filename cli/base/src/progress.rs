@@ -24,7 +24,6 @@ impl Progress {
         Self { spinner: None, step: "" }
     }
 
-    /// Begins a step.
     pub fn begin(&mut self, step: &'static str) {
         self.finish();
         self.step = step;
@@ -39,7 +38,8 @@ impl Progress {
         }
     }
 
-    /// Says what the step waits for; shown only where a person watches.
+    /// Shows the step's current status next to the spinner. Does nothing unless stderr is a
+    /// terminal.
     pub fn waiting(&self, text: &str) {
         if let Some(spinner) = &self.spinner {
             spinner.set_message(text.to_owned());
@@ -52,7 +52,7 @@ impl Progress {
         line(&format!("{:>13}  {outcome}", self.step));
     }
 
-    /// One more line about the step that was just done.
+    /// Prints an additional line below the current or last step.
     pub fn note(&self, text: impl std::fmt::Display) {
         let text = format!("{:>13}  {text}", "");
         match &self.spinner {
@@ -74,7 +74,7 @@ impl Drop for Progress {
     }
 }
 
-/// One line to stderr, come what may.
+/// Writes one line to stderr, ignoring write errors.
 pub fn line(text: &str) {
     let _gone = writeln!(std::io::stderr(), "{}", berth_model::notation::escape_lines(text));
 }

@@ -1,9 +1,9 @@
-//! Programs and files that a cell needs on this machine, looked for before anything is started.
+//! Checks for the programs and files that a cell needs on this machine, before anything is started.
 
 use anyhow::{Result, bail};
 use std::path::{Path, PathBuf};
 
-/// Program and the Debian package that has it.
+/// Required programs, each with the Debian package that provides it.
 pub const PROGRAMS: [(&str, &str); 5] = [
     ("qemu-system-x86_64", "qemu-system-x86"),
     ("qemu-img", "qemu-utils"),
@@ -12,15 +12,15 @@ pub const PROGRAMS: [(&str, &str); 5] = [
     ("debugfs", "e2fsprogs"),
 ];
 
-/// What hosts with namespaces need beside those.
+/// Additional program and package for hosts that run in network namespaces.
 pub const IP: (&str, &str) = ("ip", "iproute2");
 
 const ASSETS: [&str; 3] = ["vmlinuz", "initramfs.img", "assets.json"];
 
-/// Where system programs lie even if the user's PATH does not say so.
+/// Directories of system programs, searched even if the user's PATH omits them.
 const SYSTEM_FOLDERS: [&str; 2] = ["/usr/sbin", "/sbin"];
 
-/// Fails if a program is missing, naming all of them.
+/// Fails if any required program is missing. The error lists every missing program.
 pub fn require(simulated: bool) -> Result<()> {
     match missing(if simulated { &[] } else { &PROGRAMS }) {
         Some((programs, command)) => bail!("missing on this machine: {programs}; {command}"),
@@ -28,7 +28,7 @@ pub fn require(simulated: bool) -> Result<()> {
     }
 }
 
-/// Those of these programs that are missing, and how to install them.
+/// Returns the names of the missing `programs` and an install hint, or `None` if all are present.
 pub fn missing(programs: &[(&str, &str)]) -> Option<(String, String)> {
     let missing = programs.iter().copied().filter(|(program, _)| find(program).is_none());
     let (programs, mut packages): (Vec<&str>, Vec<&str>) = missing.unzip();
@@ -37,15 +37,15 @@ pub fn missing(programs: &[(&str, &str)]) -> Option<(String, String)> {
     (!programs.is_empty()).then(|| (programs.join(", "), command))
 }
 
-/// PATH and the system folders: what a node needs to find its tools.
+/// Returns PATH extended by the system directories, which a node needs to find its tools.
 pub fn search_path() -> std::ffi::OsString {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let folders = std::env::split_paths(&path).chain(SYSTEM_FOLDERS.iter().map(PathBuf::from));
-    // A folder that cannot be joined came joined: then PATH was well as it is.
+    // If the directories cannot be joined, use PATH unchanged.
     std::env::join_paths(folders).unwrap_or(path)
 }
 
-/// The whole path of a program; system folders are searched even where PATH lacks them.
+/// Returns the full path of a program. Searches PATH and the system directories.
 pub fn find(program: &str) -> Option<PathBuf> {
     std::env::split_paths(&search_path())
         .map(|folder| folder.join(program))

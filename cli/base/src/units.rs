@@ -8,29 +8,29 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::time::Duration;
 
-/// A size for a flag: `512m`, `2g`, `1.5GiB`, `100000`; a bare number is bytes.
+/// Parses a size flag into bytes: `512m`, `2g`, `1.5GiB`, `100000`. A bare number is bytes.
 pub fn parse_bytes(text: &str) -> Result<u64, String> {
     let size = notation::size(text, Bytes(1)).map(|size| size.0);
     size.ok_or_else(|| format!("`{text}` is not a size; write it as 512m, 2g or 1.5GiB"))
 }
 
-/// A size for a flag that counts MiB, as a bare number does.
+/// Parses a size flag into MiB. A bare number is MiB.
 pub fn parse_mib(text: &str) -> Result<u64, String> {
     let size = notation::size(text, Bytes::mib(1)).map(Bytes::as_mib);
     size.ok_or_else(|| format!("`{text}` is not a size; write it as 512 (MiB) or 2g"))
 }
 
-/// A duration for a flag that counts seconds, as a bare number does.
+/// Parses a duration flag into seconds. A bare number is seconds.
 pub fn parse_seconds<T: TryFrom<u64>>(text: &str) -> Result<T, String> {
     parse_time(text, Duration::from_secs(1), Duration::from_secs(1), "seconds")
 }
 
-/// A duration for a flag that counts minutes. A bare number is seconds.
+/// Parses a duration flag into minutes. A bare number is seconds.
 pub fn parse_minutes(text: &str) -> Result<u32, String> {
     parse_time(text, Duration::from_secs(1), Duration::from_secs(60), "minutes").and_then(positive)
 }
 
-/// A duration for a flag that counts days, as a bare number does.
+/// Parses a duration flag into days. A bare number is days.
 pub fn parse_days(text: &str) -> Result<u32, String> {
     let day = Duration::from_secs(86_400);
     parse_time(text, day, day, "days").and_then(positive)
@@ -62,7 +62,7 @@ fn parse_time<T: TryFrom<u64>>(
     T::try_from(time.as_secs() / unit.as_secs()).map_err(|_| format!("`{text}` is too long"))
 }
 
-/// CPUs for a flag, as thousandths: `2`, `0.5`.
+/// Parses a CPU count such as `2` or `0.5` into thousandths of a CPU.
 pub fn parse_cpus(text: &str) -> Result<u64, String> {
     match parse_thousandths(text) {
         Some(millis) if millis > 0 => Ok(millis),
@@ -70,8 +70,7 @@ pub fn parse_cpus(text: &str) -> Result<u64, String> {
     }
 }
 
-/// A decimal with up to three places, in thousandths; without rounding, so that what was written
-/// is what is asked for.
+/// Parses a decimal with up to three places into thousandths, exactly and without rounding.
 fn parse_thousandths(text: &str) -> Option<u64> {
     let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
     let digits = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
@@ -82,18 +81,18 @@ fn parse_thousandths(text: &str) -> Option<u64> {
     whole.parse::<u64>().ok()?.checked_mul(1000)?.checked_add(fraction)
 }
 
-/// One of several words for a flag, as the API writes them.
+/// Parses an enum flag by its serialized name in the API.
 pub fn parse_word<T: DeserializeOwned>(text: &str) -> Result<T, String> {
     serde_json::from_value(text.into()).map_err(|error| error.to_string())
 }
 
-/// What [`parse_word`] reads.
+/// Returns the serialized name of an enum value. Inverse of [`parse_word`].
 pub fn word(value: &impl Serialize) -> String {
     let written = serde_json::to_value(value).unwrap_or_default();
     written.as_str().unwrap_or_default().to_owned()
 }
 
-/// Milliseconds as `6.10 s`.
+/// Formats milliseconds as seconds: `6.10 s`.
 pub fn seconds(ms: u64) -> String {
     format!("{}.{:02} s", ms / 1000, ms % 1000 / 10)
 }
@@ -102,20 +101,20 @@ pub fn bytes(bytes: u64) -> String {
     Bytes(bytes).to_string()
 }
 
-/// Thousandths of CPUs as a plain number.
+/// Formats thousandths of a CPU as a plain number.
 pub fn cpus(millis: u64) -> String {
     let text = MilliCpus(millis).to_string();
     text.trim_end_matches(" cpu").to_owned()
 }
 
-/// Milliseconds since 1970 as RFC 3339, in UTC: `2026-11-24T08:00:00.123Z`.
+/// Formats milliseconds since 1970 as RFC 3339, in UTC: `2026-11-24T08:00:00.123Z`.
 pub fn time(at_ms: u64) -> String {
     let time = i64::try_from(at_ms).ok().and_then(DateTime::from_timestamp_millis);
-    // What is beyond all calendars is shown as it came.
+    // A time outside the calendar's range is shown as the raw number.
     time.map_or(at_ms.to_string(), |time| time.to_rfc3339_opts(SecondsFormat::Millis, true))
 }
 
-/// `used / whole`.
+/// Formats CPU and memory, each as `used / total`.
 pub fn of(used: &ResourcesView, whole: &ResourcesView) -> [String; 2] {
     [
         format!("{} / {}", cpus(used.cpu_millis), cpus(whole.cpu_millis)),

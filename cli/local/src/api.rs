@@ -15,14 +15,14 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::task::JoinSet;
 
-/// For all container VMs to stop, each within its own grace.
+/// Timeout for stopping all container VMs. Each VM has its own grace period.
 const STOP_ALL_TIMEOUT: Duration = Duration::from_secs(120);
-/// For the cell to know volumes, after replicas of an earlier release were upgraded.
+/// Timeout for the cell to enable volumes after replicas of an earlier release were upgraded.
 const VOLUMES_TIMEOUT: Duration = Duration::from_secs(10);
-/// A cell that answers nothing for so long has lost its majority.
+/// A cell that does not respond within this time is assumed to have lost quorum.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// As the API writes it.
+/// The API's name for the state of a connected host.
 const CONNECTED: &str = "connected";
 
 /// Waits until every replica serves and every host is connected.
@@ -34,7 +34,8 @@ pub async fn wait_ready(cell: &CellFile, limit: Duration, progress: &mut Progres
         let client = Client::new(&[format!("http://{address}")], None)?;
         progress.waiting(&format!("waiting for a leader and {address}"));
         let left = deadline.saturating_duration_since(clock::now());
-        // The answer takes a read index, so the replica has a leader and has caught up.
+        // The request uses a read index, so success means that the replica has a leader and has
+        // caught up.
         let view = clock::wait_until(left, || async { client.cell().await.map_err(chain) })
             .await
             .map_err(|reason| {
@@ -61,7 +62,7 @@ pub async fn wait_ready(cell: &CellFile, limit: Duration, progress: &mut Progres
     progress.done(format!("{} connected ({})", hosts.len(), accelerators.join(", ")));
 
     progress.begin("volumes");
-    // Without them a cell is good for all else.
+    // A missing volume store is not fatal: the rest of the cell works without it.
     progress.done(
         match clock::wait_until(VOLUMES_TIMEOUT, || create_default_volume_store(&client)).await {
             Ok(()) => "ready".to_owned(),
@@ -90,8 +91,8 @@ async fn create_default_volume_store(client: &Client) -> Result<(), String> {
 
 async fn connected_hosts(client: &Client, cell: &CellFile) -> Result<Vec<HostView>, String> {
     let hosts = pages::all(async |query| client.hosts(&query).await).await.map_err(chain)?;
-    // The fleet may still show a host as it was before its node and the leader were started again;
-    // so the sessions of now are counted, too.
+    // After a restart of the nodes and the leader, the fleet may still show a host's previous
+    // state, so also count the live sessions.
     let sessions = node_sessions(cell).await?;
     if sessions < cell.hosts.len() {
         return Err(format!("{sessions} of {} nodes have a session", cell.hosts.len()));
@@ -112,7 +113,7 @@ async fn connected_hosts(client: &Client, cell: &CellFile) -> Result<Vec<HostVie
     }
 }
 
-/// Sessions with nodes that the schedulers count in their metrics; only the leader has any.
+/// Sums the node sessions in the schedulers' metrics. Only the leader has sessions.
 async fn node_sessions(cell: &CellFile) -> Result<usize, String> {
     let failed = |error: reqwest::Error| format!("cannot read metrics: {error}");
     let http = reqwest::Client::builder()
@@ -121,7 +122,7 @@ async fn node_sessions(cell: &CellFile) -> Result<usize, String> {
         .build()
         .map_err(failed)?;
     let mut sessions = 0;
-    // The API's listener serves them.
+    // The API listener serves `/metrics`.
     for address in cell.addresses("api") {
         let answer = http.get(format!("http://{address}/metrics")).send().await.map_err(failed)?;
         sessions += gauge(&answer.text().await.map_err(failed)?, "berth_scheduler_node_sessions");
@@ -129,14 +130,14 @@ async fn node_sessions(cell: &CellFile) -> Result<usize, String> {
     Ok(sessions)
 }
 
-/// The value of a gauge without labels in the text that `/metrics` serves; 0 if it is not there.
+/// Returns the value of an unlabelled gauge in Prometheus text format, or 0 if the gauge is absent.
 fn gauge(text: &str, name: &str) -> usize {
     text.lines()
         .find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.trim().parse().ok())
         .unwrap_or_default()
 }
 
-/// An error that shows what each process of this kind complained of last.
+/// Builds a "not ready" error that includes the last warning of each process of this `kind`.
 fn not_ready(cell: &CellFile, kind: Kind, what: &str, reason: &str) -> anyhow::Error {
     let mut text = format!("the cell is not ready: {what}{reason}");
     for process in cell.processes.iter().filter(|process| process.kind == kind) {
@@ -147,20 +148,20 @@ fn not_ready(cell: &CellFile, kind: Kind, what: &str, reason: &str) -> anyhow::E
     anyhow::anyhow!("{text}\nall logs: {}", cell.log_directory().display())
 }
 
-/// The last line that is a warning or an error, in either format of logs.
+/// Returns the last warning or error line of a text or JSON log.
 fn last_warning(log: &str) -> Option<&str> {
     log.lines().rfind(|line| line.contains("ERROR") || line.contains("WARN"))
 }
 
-/// A client of every replica.
+/// Returns an API client that knows all replicas.
 fn client(cell: &CellFile) -> Result<Client> {
     let servers: Vec<String> =
         cell.addresses("api").map(|address| format!("http://{address}")).collect();
     Client::new(&servers, None).context("cannot create an API client")
 }
 
-/// Stops every container VM that runs or is about to, each as it wants to be stopped; answers how
-/// many. What is on a host that is not connected cannot be stopped this way and is left.
+/// Stops every running or starting container VM with its own stop signal and timeout, and returns
+/// their number. VMs on disconnected hosts cannot be stopped and cause an error.
 pub async fn stop_all(cell: &CellFile, progress: &Progress) -> Result<usize, String> {
     let client = client(cell).map_err(|error| format!("{error:#}"))?;
     let listed = async {
@@ -181,7 +182,7 @@ pub async fn stop_all(cell: &CellFile, progress: &Progress) -> Result<usize, Str
         containers.iter().filter(|container| wants_to_run(&container.state)).partition(
             |container| container.host.as_deref().is_none_or(|host| connected.contains(host)),
         );
-    // Clients write to their file servers until they have stopped.
+    // Stop the file servers last: their clients write to them until the clients have stopped.
     let (servers, clients): (Vec<_>, Vec<_>) =
         reachable.into_iter().partition(|vm| vm.meta.labels.contains_key(FILE_SERVER_LABEL));
     let stopped = stop_each(&client, &clients, progress).await?
@@ -216,7 +217,7 @@ async fn stop_each(
                 .await;
             match stopped {
                 Ok(_) => Ok(()),
-                // It ended meanwhile, or `--rm` took it away.
+                // The VM has exited in the meantime, or `--rm` has removed it.
                 Err(error) if is_gone(&error) => Ok(()),
                 Err(error) => Err(format!("{name}: {}", chain(error))),
             }
@@ -242,7 +243,7 @@ fn is_gone(error: &ClientError) -> bool {
     error.problem().is_some_and(|problem| problem.status == 404 || problem.status == 409)
 }
 
-/// An error with its sources in one line.
+/// Formats an error and its sources on one line.
 fn chain(error: ClientError) -> String {
     format!("{:#}", anyhow::Error::from(error))
 }

@@ -191,7 +191,7 @@ impl UpArguments {
         uplinks::check(&self.uplinks)
     }
 
-    /// The drivers that were requested, or else the fastest that works.
+    /// Returns the requested network drivers, or else the fastest driver that works.
     pub(crate) fn drivers(&self, has_namespaces: bool) -> Vec<berth_node::options::NetworkDriver> {
         let may_choose = self.network_drivers.is_empty() && has_namespaces;
         if may_choose && berth_node_switch::probe_kernel_driver().is_ok() {
@@ -200,7 +200,7 @@ impl UpArguments {
         self.network_drivers.iter().map(|driver| (*driver).into()).collect()
     }
 
-    /// Some things take hosts with networks of their own.
+    /// Rejects options that need network namespaces if `isolation` provides none.
     pub fn fit(&self, isolation: Isolation) -> Result<()> {
         let wants = [
             ("--network-driver kernel", self.network_drivers.contains(&NetworkDriver::Kernel)),
@@ -232,7 +232,8 @@ impl UpArguments {
         self.hypervisor == Hypervisor::Simulated
     }
 
-    /// The assets directory, absolute; made if none is named. Simulated hosts use none.
+    /// Returns the absolute assets directory. Without `--assets`, prepares the assets, except for
+    /// simulated hosts, which need none.
     pub fn assets(&self, prepare: PrepareAssets) -> Result<PathBuf> {
         match &self.assets {
             Some(assets) => assets

@@ -20,16 +20,16 @@ const FORMAT: u32 = 1;
 #[serde(deny_unknown_fields)]
 pub struct CellFile {
     pub format: u32,
-    /// Version of berth that wrote it.
+    /// Version of berth that wrote this file.
     pub build: String,
     pub name: String,
     pub cell: berth_model::CellId,
     pub isolation: Isolation,
     pub port_base: u16,
-    /// With namespaces only.
+    /// The cell's subnet. Set only with namespace isolation.
     pub subnet: Option<Subnet>,
-    /// Certificate of the cell's authority, and a client's certificate and key, for curl and
-    /// Prometheus against the listeners that are not on loopback.
+    /// The cell's CA certificate. With the client certificate and key below, it lets curl and
+    /// Prometheus access the listeners that are not on loopback.
     pub ca: PathBuf,
     pub client_certificate: PathBuf,
     pub client_key: PathBuf,
@@ -48,7 +48,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// Also the name of the subcommand.
+    /// Returns the kind's name, which is also the `berth` subcommand that runs it.
     pub const fn name(self) -> &'static str {
         match self {
             Kind::Scheduler => "scheduler",
@@ -63,26 +63,26 @@ impl Kind {
 #[serde(deny_unknown_fields)]
 pub struct Process {
     pub kind: Kind,
-    /// Replica number, or number of the host.
+    /// Replica number of a scheduler, or else the host number.
     pub number: u16,
-    /// The id in its certificate.
+    /// The id in the process's certificate.
     pub id: String,
-    /// Name of the host that it belongs to; none for schedulers.
+    /// Name of the process's host. `None` for schedulers.
     pub host: Option<String>,
     pub namespace: Option<String>,
-    /// What it sees as /etc/resolv.conf, if not the machine's.
+    /// File that is bind-mounted over the process's `/etc/resolv.conf`, if any.
     pub resolv_conf: Option<PathBuf>,
-    /// `None` until it is started.
+    /// `None` until the process is started.
     pub pid: Option<u32>,
     pub pid_file: PathBuf,
     pub log: PathBuf,
     pub config: PathBuf,
-    /// What it serves where: `api`, `docker`, `raft`, `nodes`, `stream`, `metrics`.
+    /// Listen addresses by service: `api`, `docker`, `raft`, `nodes`, `stream`, `metrics`.
     pub addresses: BTreeMap<String, SocketAddr>,
 }
 
 impl Process {
-    /// As people read it: `scheduler 1`, `node h2`.
+    /// Returns a label for messages: `scheduler 1`, `node h2`.
     pub fn label(&self) -> String {
         match &self.host {
             None => format!("{} {}", self.kind.name(), self.number),
@@ -90,7 +90,7 @@ impl Process {
         }
     }
 
-    /// The running process, if it runs.
+    /// Returns the identity from the pid file if that process is alive.
     pub fn running(&self) -> Option<ProcessIdentity> {
         ProcessIdentity::read(&self.pid_file).filter(ProcessIdentity::is_alive)
     }
@@ -103,7 +103,7 @@ pub struct HostEntry {
     pub name: String,
     pub id: berth_model::HostId,
     pub cluster: String,
-    /// Sockets and pid files of its container VMs.
+    /// Run directory, which holds the sockets and pid files of the host's container VMs.
     pub run: PathBuf,
     pub namespace: Option<String>,
     pub address: std::net::IpAddr,
@@ -114,7 +114,7 @@ pub struct HostEntry {
 pub struct DatastoreEntry {
     pub name: String,
     pub path: PathBuf,
-    /// Names of the hosts that reach it.
+    /// Names of the hosts that can reach the datastore.
     pub hosts: Vec<String>,
 }
 
@@ -125,7 +125,7 @@ impl CellFile {
         state.join("cell.json")
     }
 
-    /// `None` where nothing runs from this state directory.
+    /// Reads `cell.json`. Returns `None` if no cell is running from this state directory.
     pub fn read(state: &Path) -> Result<Option<CellFile>> {
         let path = Self::path(state);
         let bytes = match std::fs::read(&path) {
@@ -151,12 +151,12 @@ impl CellFile {
         replace_file(&Self::path(state), serde_json::to_string_pretty(self)?.as_bytes())
     }
 
-    /// Where all its processes write their logs.
+    /// Returns the directory that holds the logs of all the cell's processes.
     pub fn log_directory(&self) -> &Path {
         self.processes.first().and_then(|process| process.log.parent()).unwrap_or(Path::new(""))
     }
 
-    /// Addresses of one kind, in the order of the processes.
+    /// Returns the listen addresses of `service`, in process order.
     pub fn addresses<'a>(&'a self, what: &'a str) -> impl Iterator<Item = SocketAddr> + 'a {
         self.processes.iter().filter_map(move |process| process.addresses.get(what).copied())
     }

@@ -10,7 +10,7 @@ use berth_wire::tls::{Identity, Role, TlsFiles};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-/// Opens the cell's authority, or makes it.
+/// Opens the cell's CA, or creates it.
 pub fn authority(state: &Path, cell: &str) -> Result<Authority> {
     let folder = state.join("pki");
     let authority = if folder.join("ca.pem").exists() {
@@ -28,13 +28,14 @@ pub fn authority(state: &Path, cell: &str) -> Result<Authority> {
     Ok(authority)
 }
 
-/// Issues for schedulers and nodes that do not run, and for a client.
+/// Issues certificates for the schedulers and nodes that are not running, and a client certificate.
 pub fn issue(state: &Path, authority: &Authority, cell: &CellFile) -> Result<()> {
     for process in cell.processes.iter().filter(|process| process.running().is_none()) {
         let role = match process.kind {
             Kind::Scheduler => Role::Scheduler,
             Kind::Node => Role::Node,
-            // They speak to their node alone, over a socket that only its user can open.
+            // Keepers and switches need no certificate: they talk only to their node, over a socket
+            // that only its user can open.
             Kind::Keeper | Kind::Switch => continue,
         };
         let mut names: BTreeSet<String> =
@@ -55,7 +56,7 @@ pub fn issue(state: &Path, authority: &Authority, cell: &CellFile) -> Result<()>
     Ok(())
 }
 
-/// The files of the process with this configuration.
+/// Returns the TLS file paths of the process whose configuration file is `config`.
 pub fn files(state: &Path, cell: &CellFile, config: &Path) -> TlsFiles {
     let stem = stem(config);
     TlsFiles {

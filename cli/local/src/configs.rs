@@ -34,12 +34,12 @@ pub struct CellSettings {
     pub assets: PathBuf,
     pub hypervisor: HypervisorKind,
     pub accelerator: AcceleratorChoice,
-    /// Most spare machines of each host.
+    /// Maximum number of spare VMs per host.
     pub spares: usize,
     pub host_cpu_milli: u64,
     pub host_memory_mib: u64,
     pub registries: RegistryOptions,
-    /// Dealt to the hosts in turn.
+    /// Network drivers, assigned to the hosts round-robin.
     pub network_drivers: Vec<NetworkDriver>,
     pub uplinks: Vec<Uplink>,
     pub vxlan: Option<u16>,
@@ -49,10 +49,10 @@ pub struct CellSettings {
 
 /// Name of the endpoint that every replica serves.
 pub const ENDPOINT: &str = "default";
-/// Name of the store for backups of volumes, and its directory.
+/// Name of the volume backup store and of its directory.
 const BACKUPS: &str = "backups";
 
-/// Writes one file for each process that does not run.
+/// Writes the configuration file of each process that is not running.
 pub fn write(state: &Path, cell: &CellFile, choices: &CellSettings) -> Result<()> {
     for process in cell.processes.iter().filter(|process| process.running().is_none()) {
         let text = match process.kind {
@@ -75,7 +75,7 @@ fn address(process: &Process, what: &str) -> Result<SocketAddr> {
         .with_context(|| format!("{} has no {what} listener", process.label()))
 }
 
-/// Replica numbers, as text, to addresses of one kind.
+/// Maps each replica number, as a string, to the replica's address for `service`.
 fn replicas(cell: &CellFile, what: &str) -> BTreeMap<String, SocketAddr> {
     cell.processes
         .iter()
@@ -93,7 +93,7 @@ fn host<'a>(cell: &'a CellFile, process: &Process) -> Result<&'a HostEntry> {
         .with_context(|| format!("{} has no host", process.label()))
 }
 
-/// Those that a host reaches.
+/// Returns the datastores that `host` can reach.
 fn datastores(cell: &CellFile, host: &HostEntry) -> Vec<DatastoreOptions> {
     cell.datastores
         .iter()
@@ -136,8 +136,9 @@ fn scheduler(
     })
 }
 
-/// Who tries things out on a laptop starts more containers than production has for each processor and gigabyte,
-/// leaves many stopped ones behind, and expects what Docker does: all of them run, and slower.
+/// Configures a cluster with high overcommit ratios. Laptop users start more containers per CPU and
+/// gigabyte than production does, leave many stopped containers behind, and expect Docker's
+/// behaviour: everything runs, only slower.
 fn cluster(name: &str) -> ClusterSection {
     ClusterSection {
         cpu_overcommit_permille: 16_000,
@@ -188,10 +189,11 @@ fn node(
             memory_mib: Some(choices.host_memory_mib),
             numa: Vec::new(),
         },
-        // The machine's own share was taken off before the rest was dealt to the hosts.
+        // The machine's reserve was already subtracted before its memory was divided among the
+        // hosts.
         reserve: ReserveOptions { cpu_milli: 0, memory_mib: 0 },
-        // A namespace has a loopback of its own; without one it is the machine's, and guests would
-        // reach the cell's own listeners.
+        // A namespace has its own loopback. Without a namespace, guests would reach the cell's
+        // listeners on the machine's loopback.
         guest_egress: match cell.isolation {
             Isolation::Namespaces => GuestEgress::Allow,
             Isolation::Processes => GuestEgress::LoopbackProtected,
@@ -201,7 +203,8 @@ fn node(
         cgroup_parent: "/".into(),
         allow_unconfined: choices.allow_unconfined,
         api: Vec::new(),
-        // All hosts are this machine, need each template only once, and share its memory.
+        // All hosts run on this machine and share its memory, so they share one copy of each
+        // template.
         clones: CloneOptions {
             enabled: true,
             idle: CloneOptions::default().idle.min(choices.spares),
@@ -210,18 +213,18 @@ fn node(
         },
         limits: Limits::default(),
         registries: choices.registries.clone(),
-        // Who asks for containers here is who runs the machine.
+        // The user of a local cell also owns the machine, so containers may log to its syslog.
         syslog: SyslogOptions { servers: vec!["unix:///dev/log".to_owned()] },
     })
 }
 
-/// Hosts count from 1.
+/// Picks the driver of `host` round-robin. Host numbers start at 1.
 fn network_driver(drivers: &[NetworkDriver], host: u16) -> NetworkDriver {
     let turn = usize::from(host.saturating_sub(1));
     drivers.iter().cycle().nth(turn).copied().unwrap_or_default()
 }
 
-/// One for all hosts, beside the cell's own files.
+/// Returns the backup store that all hosts share, inside the state directory.
 fn backup_store(state: &Path) -> Result<BackupStoreOptions> {
     let directory = state.join(BACKUPS);
     let url = reqwest::Url::from_file_path(&directory);
@@ -235,7 +238,7 @@ fn keeper(cell: &CellFile, process: &Process) -> Result<KeeperConfig> {
         host_id: host.id,
         run_directory: host.run.clone(),
         datastores: datastores(cell, host),
-        // All hosts are this machine, which is nobody's to reset.
+        // No watchdog: all hosts share this machine, which must never be reset.
         watchdog: None,
         timers: Timers::default(),
     })
@@ -256,12 +259,13 @@ fn switch(
     Ok(SwitchConfig {
         run_directory: host.run.clone(),
         state_directory: plan::data_directory(state, process),
-        // The same port, over UDP.
+        // The tunnel uses the node's stream port number, over UDP.
         tunnel: Some(address(node, "stream")?),
-        // Where users of this machine look for them.
+        // Publish ports in the machine's root namespace, where local users expect them.
         publish_namespace: (cell.subnet.is_some() && !choices.ports_at_hosts)
             .then(|| network::machine_namespace_path(&cell.name)),
-        // Schedulers listen there.
+        // Containers must not publish the SSH port or the cell's ports, on which the schedulers
+        // listen.
         own_ports: Ports::new(cell.port_base)?.all().chain([SSH_PORT]).collect(),
         vxlan: choices.vxlan,
         uplinks: choices.uplinks.iter().map(uplink).collect(),
@@ -273,7 +277,7 @@ fn uplink(uplink: &Uplink) -> (String, UplinkOptions) {
     (uplink.name.clone(), UplinkOptions { bridge, ..UplinkOptions::default() })
 }
 
-/// Every directory that a process of this cell expects to be there.
+/// Creates every directory that the cell's processes need.
 pub fn make_directories(state: &Path, cell: &CellFile) -> Result<()> {
     let fixed = ["certificates", "config", "pid", "log", BACKUPS].map(|name| state.join(name));
     let own = cell.processes.iter().map(|process| plan::data_directory(state, process));

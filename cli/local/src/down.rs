@@ -12,9 +12,9 @@ use berth_cli_base::progress::Progress;
 use std::path::Path;
 use std::time::Duration;
 
-/// For the supervisor to let go, or for a start that is under way to be undone.
+/// Timeout for the supervisor to release the lock, or for a start in progress to be rolled back.
 const TAKE_OVER_TIMEOUT: Duration = Duration::from_secs(60);
-/// For a process to end by itself.
+/// Time that a process gets to exit after SIGTERM.
 const GRACE: Duration = Duration::from_secs(15);
 
 pub async fn down(arguments: DownArguments) -> Result<()> {
@@ -40,7 +40,8 @@ pub async fn down(arguments: DownArguments) -> Result<()> {
     Ok(())
 }
 
-/// The whole way down. A signal on the way cuts the clean stop of the container VMs short.
+/// Shuts down the whole cell. A signal during shutdown aborts the graceful stop of the container
+/// VMs.
 pub async fn take_down(
     state: &Path,
     cell: &CellFile,
@@ -93,14 +94,14 @@ pub async fn take_down(
     Ok(())
 }
 
-/// Removes namespaces, bridge and firewall table.
+/// Removes the namespaces, the bridge and the firewall table.
 pub fn remove_network(cell: &CellFile) -> Result<()> {
     let Some(subnet) = cell.subnet else { return Ok(()) };
     let hosts = cell.hosts.iter().map(|host| host.number).max().unwrap_or_default();
     Network { name: cell.name.clone(), subnet, hosts }.tear_down()
 }
 
-/// Removes what says that anything runs.
+/// Removes the hosts' run directories and `cell.json`, which mark the cell as running.
 pub fn forget(state: &Path, cell: &CellFile) -> Result<()> {
     for host in &cell.hosts {
         if host.run.exists() {

@@ -6,12 +6,12 @@ use super::subnet::Subnet;
 use anyhow::{Context, Result};
 use std::net::Ipv4Addr;
 
-/// The name of the table, in the family `inet`.
+/// Returns the name of the cell's table in the `inet` family.
 pub fn table(name: &str) -> String {
     format!("berth-{name}")
 }
 
-/// Puts the table in place, whole, instead of an older one.
+/// Installs the table, atomically replacing any previous version.
 pub fn set_up(
     name: &str,
     subnet: Subnet,
@@ -43,7 +43,7 @@ fn rules(name: &str, subnet: Subnet, listeners: &[u16], name_servers: &[Ipv4Addr
             format!("    ip daddr {server} meta l4proto {{ tcp, udp }} th dport 53 accept\n")
         })
         .collect();
-    // Deleting a table that is not there fails, so it is declared first; all in one transaction.
+    // Deleting a missing table fails, so declare it first. The script runs as one transaction.
     format!(
         "table inet {table}\n\
          delete table inet {table}\n\
@@ -72,7 +72,8 @@ fn rules(name: &str, subnet: Subnet, listeners: &[u16], name_servers: &[Ipv4Addr
     )
 }
 
-/// Whether forwarding is refused by other rules of the machine, as Docker Engine sets them up.
+/// Returns true if other firewall rules, such as Docker Engine's, drop forwarded packets by
+/// default.
 pub fn is_forwarding_blocked() -> bool {
     run("nft", &["list", "chain", "ip", "filter", "FORWARD"])
         .is_ok_and(|chain| chain.contains("policy drop"))
@@ -91,7 +92,8 @@ mod tests {
         assert!(rules.contains("table inet berth-b {"));
     }
 
-    /// Some machines send through these rules what only crosses the bridge: frames between switches, too.
+    /// Some machines also pass bridged traffic through the forward chain, including the frames
+    /// between switches.
     #[test]
     fn hosts_reach_each_other_by_any_protocol() {
         let subnet = super::super::subnet::choose("b", &[]).unwrap();

@@ -10,7 +10,7 @@ use rustix::process::Signal;
 use std::path::Path;
 use std::time::Duration;
 
-/// Ends every hypervisor of the cell that still runs, at once; answers how many.
+/// Kills all remaining hypervisors of the cell with SIGKILL, and returns their number.
 pub async fn power_off(cell: &CellFile) -> Result<usize> {
     let left = running(cell)?;
     for mark in &left {
@@ -26,14 +26,14 @@ pub async fn power_off(cell: &CellFile) -> Result<usize> {
     Ok(left.len())
 }
 
-/// Hypervisors of this cell: programs called qemu-… that name one of its run directories.
+/// Finds the cell's hypervisors: `qemu-*` processes that refer to one of its run directories.
 fn running(cell: &CellFile) -> Result<Vec<ProcessIdentity>> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir("/proc")?.flatten() {
         let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse::<u32>().ok()) else {
             continue;
         };
-        // Whatever ends while it is looked at is not left over.
+        // A process that exits during the scan needs no cleanup.
         let Ok(command_line) = std::fs::read(entry.path().join("cmdline")) else { continue };
         let working_directory = std::fs::read_link(entry.path().join("cwd")).unwrap_or_default();
         let ours = cell
@@ -54,7 +54,7 @@ fn is_hypervisor_in(run: &Path, command_line: &[u8], working_directory: &Path) -
     if !name.starts_with("qemu-") {
         return false;
     }
-    // With the slash, so that h1 is not found in h10.
+    // Include the trailing slash, so that `h1` does not match `h10`.
     let folder = format!("{}/", run.display());
     working_directory.starts_with(run)
         || arguments.any(|argument| String::from_utf8_lossy(argument).contains(&folder))

@@ -17,7 +17,7 @@ pub struct Identity {
     format: u32,
     pub cell: CellId,
     pub replicas: u16,
-    /// Names; each has one shared datastore.
+    /// Cluster names. Each cluster has one shared datastore.
     pub clusters: Vec<String>,
     pub hosts: Vec<HostIdentity>,
 }
@@ -25,7 +25,7 @@ pub struct Identity {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct HostIdentity {
-    /// Counted from 1.
+    /// Host number, starting at 1.
     pub number: u16,
     pub id: HostId,
     pub name: String,
@@ -64,7 +64,8 @@ fn path(state: &Path) -> PathBuf {
     state.join("identity.json")
 }
 
-/// Small letters, digits and dashes, a letter first, up to 32.
+/// Returns true if `text` has up to 32 lowercase letters, digits and dashes, and starts with a
+/// letter.
 pub fn is_name(text: &str) -> bool {
     text.len() <= 32
         && text.starts_with(|first: char| first.is_ascii_lowercase())
@@ -72,11 +73,11 @@ pub fn is_name(text: &str) -> bool {
 }
 
 impl Identity {
-    /// The identity kept in `state`, grown to what is wanted; a new one if none is kept. It is kept
-    /// only by [`Self::save`].
+    /// Loads the identity from `state`, or creates it, and adds hosts up to the requested count.
+    /// Only [`Self::save`] writes it to disk.
     ///
-    /// Hosts can be added by a later `up`, for nothing but their number counts. Replicas cannot be
-    /// changed and hosts not be dropped this way: the log knows them.
+    /// A later `up` may add hosts. It cannot change the replicas or remove hosts, because the Raft
+    /// log records them.
     pub fn load_or_create(state: &Path, wanted: &CellShape) -> Result<Identity> {
         wanted.validate()?;
         let path = path(state);
@@ -123,7 +124,7 @@ impl Identity {
         Ok(())
     }
 
-    /// Hosts are dealt to the clusters in turn.
+    /// Adds hosts up to a total of `hosts`, assigning them to the clusters round-robin.
     fn add_hosts(&mut self, hosts: u16) {
         let random = &mut rand::rng();
         for number in self.hosts.len() as u16 + 1..=hosts {

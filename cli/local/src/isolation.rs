@@ -15,7 +15,7 @@ pub enum IsolationChoice {
     Processes,
 }
 
-/// What is done.
+/// The isolation that is actually used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Isolation {
@@ -34,7 +34,8 @@ impl Isolation {
     }
 }
 
-/// Decides; the text says why it is not namespaces, if it is not.
+/// Chooses the isolation. If `Auto` falls back to processes, also returns why namespaces are
+/// unavailable.
 pub fn decide(wish: IsolationChoice) -> Result<(Isolation, Option<String>)> {
     match wish {
         IsolationChoice::Processes => Ok((Isolation::Processes, None)),

@@ -33,7 +33,7 @@ pub fn launch(process: &Process, log_format: LogFormat) -> Result<(Child, Proces
         .stdin(Stdio::null())
         .stdout(log.try_clone().context("cannot duplicate a log file")?)
         .stderr(log);
-    // What is meant for one process would be an unknown key to the next.
+    // Drop `BERTH__*` overrides: a key for one role would be an unknown key for another.
     for (name, _) in std::env::vars_os() {
         if name.to_string_lossy().starts_with(ENVIRONMENT_PREFIX) {
             command.env_remove(name);
@@ -53,8 +53,9 @@ pub fn launch(process: &Process, log_format: LogFormat) -> Result<(Child, Proces
     Ok((child, mark))
 }
 
-/// A command that sees `resolv_conf` in place of the machine's and then becomes `program`, under
-/// the same process id. Mounts of the machine go on to arrive, for datastores may be among them.
+/// Builds a command that bind-mounts `resolv_conf` over `/etc/resolv.conf` and then execs `program`
+/// under the same pid. New mounts on the machine still propagate into the namespace, because they
+/// may be datastores.
 fn with_resolv_conf(resolv_conf: &Path, program: &Path) -> Command {
     const SCRIPT: &str = "mount --bind \"$0\" /etc/resolv.conf && exec \"$@\"";
     let mut command = Command::new("unshare");
@@ -63,14 +64,15 @@ fn with_resolv_conf(resolv_conf: &Path, program: &Path) -> Command {
     command
 }
 
-/// This program as a file. It may have been replaced since; then the running one is still found.
+/// Returns the path of this executable, or `/proc/self/exe` if the file has been replaced or
+/// deleted.
 pub fn own_program() -> Result<PathBuf> {
     let path = std::env::current_exe().context("cannot find the berth executable")?;
     Ok(if path.exists() { path } else { PathBuf::from("/proc/self/exe") })
 }
 
-/// A child is born into the namespaces of the thread that starts it; so a thread goes there first.
-/// Only the network is another: files and control groups stay those of the machine.
+/// Spawns `command` in a network namespace. A child inherits the namespaces of the spawning thread,
+/// so a helper thread enters the namespace first. Mounts and cgroups stay the machine's.
 fn spawn_inside(command: &mut Command, namespace: &str) -> Result<Child> {
     let path = format!("/run/netns/{namespace}");
     let file = File::open(&path).with_context(|| format!("cannot open {path}"))?;
@@ -91,7 +93,7 @@ fn spawn_inside(command: &mut Command, namespace: &str) -> Result<Child> {
     }
 }
 
-/// The last lines of a log, for an error message.
+/// Returns the last lines of a process's log, for an error message.
 pub fn log_tail(process: &Process) -> String {
     let bytes = std::fs::read(&process.log).unwrap_or_default();
     let text = String::from_utf8_lossy(&bytes[bytes.len().saturating_sub(8192)..]).into_owned();

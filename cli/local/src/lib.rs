@@ -54,14 +54,14 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-/// From the first process to a cell that serves; the probe of the accelerator, which boots a guest,
-/// is in it.
+/// Timeout from the start of the first process until the cell serves. Includes the accelerator
+/// probe, which boots a guest.
 const READY_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// Prepares the guest kernel and initramfs, and returns their directory.
 pub type PrepareAssets = fn() -> Result<PathBuf>;
 
-/// Brings a cell up and, unless detached, stays until it is taken down.
+/// Starts a cell and, unless detached, supervises it until it is shut down.
 pub async fn up(
     arguments: UpArguments,
     log_format: LogFormat,
@@ -115,13 +115,13 @@ struct CellStartup {
     resolver: Resolver,
     machine: Option<network::MachineLock>,
     members: Members,
-    /// How many processes ran already.
+    /// Number of already running processes that were adopted.
     adopted: usize,
-    /// Whether the network was there before.
+    /// True if the cell's network existed before this start.
     network_was_there: bool,
 }
 
-/// Everything that changes nothing but files under the state directory.
+/// Runs the startup steps that change nothing outside the state directory.
 fn prepare(
     arguments: &UpArguments,
     state: &Path,
@@ -149,7 +149,7 @@ fn prepare(
     let (isolation, reason) = isolation::decide(arguments.isolation)?;
     arguments.fit(isolation)?;
     let network_was_there = network::exists(&arguments.name);
-    // From the choice of a subnet until it is taken.
+    // The lock is held from choosing a subnet until the subnet is configured.
     let machine = match isolation {
         Isolation::Namespaces => Some(network::lock_machine()?),
         Isolation::Processes => None,
@@ -196,7 +196,7 @@ fn prepare(
     })
 }
 
-/// The subnet of before if it is still there, else a free one.
+/// Returns the cell's previous subnet if its network still exists, or else a free subnet.
 fn subnet(
     arguments: &UpArguments,
     before: Option<&CellFile>,
@@ -213,8 +213,8 @@ fn subnet(
     }
 }
 
-/// The processes of a host speak over sockets in its run directory, and the kernel takes paths of
-/// sockets up to 107 bytes.
+/// Checks that the Unix socket paths in each host's run directory fit the kernel's limit of 107
+/// bytes.
 fn require_short_paths(cell: &CellFile) -> Result<()> {
     const LONGEST: &str = "keeper.sock";
     for host in &cell.hosts {
@@ -230,7 +230,8 @@ fn require_short_paths(cell: &CellFile) -> Result<()> {
     Ok(())
 }
 
-/// What runs must be what is asked for, for adopted processes keep their configuration.
+/// Checks that a running cell has the requested options, because adopted processes keep their
+/// configuration.
 fn require_same(before: Option<&CellFile>, wanted: &CellFile) -> Result<()> {
     let Some(before) = before else { return Ok(()) };
     if before.processes.iter().all(|process| process.running().is_none())
@@ -255,8 +256,8 @@ fn require_same(before: Option<&CellFile>, wanted: &CellFile) -> Result<()> {
     }
 }
 
-/// Only what listens in the machine's own namespace can be tried from here; in a namespace of ours
-/// there is nobody else.
+/// Checks that the ports in the machine's root namespace are free. No other program listens in the
+/// cell's own namespaces.
 fn require_free_ports(cell: &CellFile) -> Result<()> {
     let on_machine = cell
         .processes
@@ -266,7 +267,7 @@ fn require_free_ports(cell: &CellFile) -> Result<()> {
         .flat_map(|process| process.addresses.values().copied())
         .map(|address| match cell.isolation {
             Isolation::Processes => address,
-            // The bridge's address may not be there yet; the port is what must be free.
+            // The bridge's address may not exist yet, so probe the port on loopback.
             Isolation::Namespaces => (std::net::Ipv4Addr::LOCALHOST, address.port()).into(),
         })
         .collect();
@@ -280,7 +281,7 @@ fn require_free_ports(cell: &CellFile) -> Result<()> {
     ports::require_free(&wanted, &advice)
 }
 
-/// Makes the network, starts the processes and waits for them.
+/// Creates the network, starts the processes and waits until they are ready.
 async fn start(
     run: &mut CellStartup,
     arguments: &UpArguments,
@@ -360,9 +361,10 @@ async fn start(
     }
 }
 
-/// After a start that failed: ends what it started, and leaves alone what ran before.
+/// Rolls back a failed start: stops the processes that it started, and leaves adopted processes
+/// running.
 async fn undo(mut run: CellStartup, progress: &mut Progress) {
-    // Taking the network down takes the lock itself.
+    // Release the lock first: network teardown acquires it again.
     drop(run.machine.take());
     progress.begin("undo");
     let started = run.members.started(&run.cell);
@@ -387,7 +389,7 @@ async fn undo(mut run: CellStartup, progress: &mut Progress) {
     }
 }
 
-/// Watches over the processes until a signal says otherwise.
+/// Supervises the processes until a signal arrives.
 async fn supervise(run: &mut CellStartup, signals: &mut Signals) -> SignalRequest {
     let CellStartup { state, cell, members, .. } = run;
     let report = |cell: &CellFile, text: &str| {
@@ -402,7 +404,7 @@ async fn supervise(run: &mut CellStartup, signals: &mut Signals) -> SignalReques
     }
 }
 
-/// Starts a supervisor in the background, which adopts everything, and waits until it has.
+/// Starts a background supervisor and waits until it has taken over the cell.
 async fn detach(state: &Path) -> Result<()> {
     let path = state.join("log/up.log");
     let log = std::fs::File::options()

@@ -5,9 +5,9 @@
 
 use anyhow::{Context, Result, bail};
 
-/// At least so much is kept back for the machine itself, the schedulers and the nodes.
+/// Minimum memory reserved for the machine itself, the schedulers and the nodes.
 const MACHINE_MIB_MIN: u64 = 1024;
-/// Below this a host could run nothing.
+/// Minimum memory with which a host can run a container VM.
 const HOST_MIB_MIN: u64 = 256;
 
 /// The capacity that each host reports.
@@ -15,7 +15,7 @@ const HOST_MIB_MIN: u64 = 256;
 pub struct HostShare {
     pub cpu_milli: u64,
     pub memory_mib: u64,
-    /// What the user should know of it.
+    /// A warning for the user, if the hosts report more memory than is available.
     pub note: Option<String>,
 }
 
@@ -25,7 +25,7 @@ impl std::fmt::Display for HostShare {
     }
 }
 
-/// The part of each of `hosts`, or what the user says instead.
+/// Computes the capacity of each of `hosts`. `cpus` and `memory_mib` override the computed values.
 pub fn share(hosts: u16, cpus: Option<u32>, memory_mib: Option<u64>) -> Result<HostShare> {
     let cpus = match cpus {
         Some(cpus) => u64::from(cpus),

@@ -17,7 +17,7 @@ use tokio::sync::{mpsc, oneshot};
 
 const BACKOFF_FIRST: Duration = Duration::from_millis(500);
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
-/// A process that lived so long starts anew with the first backoff.
+/// A process that ran for this long has its restart backoff reset.
 const HEALTHY_AFTER: Duration = Duration::from_secs(60);
 
 /// Position of a process in [`CellFile::processes`].
@@ -47,12 +47,12 @@ pub struct Members {
 
 impl Members {
     pub fn new(log_format: LogFormat) -> Self {
-        // At most one event for each process is ever on its way.
+        // The channel is bounded in practice: each process has at most one pending event.
         let (sender, events) = mpsc::unbounded_channel();
         Self { log_format, members: BTreeMap::new(), started: Vec::new(), events, sender }
     }
 
-    /// Adopts what runs; answers how many that are.
+    /// Adopts the processes that are already running, and returns their number.
     pub fn adopt(&mut self, cell: &mut CellFile) -> Result<usize> {
         for position in 0..cell.processes.len() {
             if let Some(mark) = cell.processes[position].running() {
@@ -63,7 +63,7 @@ impl Members {
         Ok(self.members.len())
     }
 
-    /// Starts what does not run.
+    /// Starts the processes that are not running.
     pub fn start_missing(&mut self, cell: &mut CellFile) -> Result<()> {
         for position in 0..cell.processes.len() {
             if !self.members.get(&position).is_some_and(|member| member.alive) {
@@ -100,12 +100,12 @@ impl Members {
                 Some(Err(error)) => format!("unknown status ({error})"),
                 None => "unknown status (started by an earlier `berth up`)".to_owned(),
             };
-            // Nobody listens any more once the supervisor has gone on to take all down.
+            // The receiver is dropped once the supervisor starts to shut the cell down.
             let _gone = sender.send(Event::Ended { position, how });
         })
     }
 
-    /// Fails as soon as one of the processes ends. Cancel-safe.
+    /// Waits until any process exits, and returns an error that describes the exit. Cancel-safe.
     pub async fn first_loss(&mut self, cell: &CellFile) -> anyhow::Error {
         loop {
             match self.events.recv().await {
@@ -126,8 +126,8 @@ impl Members {
         }
     }
 
-    /// Reports and restarts what dies, for ever; answers only with an error that ends supervision.
-    /// Cancel-safe but for a restart in the middle.
+    /// Reports and restarts exited processes until the future is dropped. Cancel-safe, except
+    /// during a restart.
     pub async fn keep_alive(&mut self, cell: &mut CellFile, report: impl Fn(&CellFile, &str)) {
         while let Some(event) = self.events.recv().await {
             match event {
@@ -172,7 +172,7 @@ impl Members {
         });
     }
 
-    /// Notes a loss and answers how long to wait before the next start.
+    /// Records the exit of a process, and returns the delay before its restart.
     fn lost(&mut self, position: Position) -> Duration {
         let Some(member) = self.members.get_mut(&position) else { return BACKOFF_FIRST };
         member.alive = false;
@@ -184,13 +184,14 @@ impl Members {
         backoff
     }
 
-    /// The processes that were started and not adopted.
+    /// Returns the processes that were started rather than adopted.
     pub fn started<'a>(&self, cell: &'a CellFile) -> Vec<&'a Process> {
         self.started.iter().map(|position| &cell.processes[*position]).collect()
     }
 }
 
-/// Asks processes to end, all at once; after `grace` they are ended by force.
+/// Sends SIGTERM to all `processes`, then SIGKILL after `grace`. Returns the labels of the killed
+/// processes.
 pub async fn stop(processes: &[&Process], grace: Duration) -> Result<Vec<String>> {
     let mut forced = Vec::new();
     let running: Vec<(&Process, ProcessIdentity)> =
@@ -218,7 +219,7 @@ pub async fn stop(processes: &[&Process], grace: Duration) -> Result<Vec<String>
     Ok(forced)
 }
 
-/// Waits for the end of a process, child or not; false if `limit` passed before.
+/// Waits for a process to exit, whether or not it is a child. Returns false on timeout.
 pub async fn ended_within(mark: &ProcessIdentity, limit: Duration) -> Result<bool> {
     let (sender, receiver) = oneshot::channel();
     let mark = mark.clone();
@@ -228,7 +229,8 @@ pub async fn ended_within(mark: &ProcessIdentity, limit: Duration) -> Result<boo
     receiver.await.context("the thread that watches a process panicked")?
 }
 
-/// A thread that blocks on a process: it ends with the process, or with this program.
+/// Spawns a detached thread that blocks on a process. The thread ends with that process or with
+/// this program.
 fn watch(work: impl FnOnce() + Send + 'static) -> Result<()> {
     std::thread::Builder::new()
         .name("process-watch".to_owned())

@@ -21,20 +21,20 @@ use std::fs::File;
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 
-/// Shared by all cells of this machine.
+/// Runtime directory shared by all local cells on this machine.
 const MACHINE_FOLDER: &str = "/run/berth";
 const FORWARDING: &str = "/proc/sys/net/ipv4/ip_forward";
 
-/// The names of one cell's network; nothing of it need be there.
+/// Describes one cell's network, which need not exist yet.
 #[derive(Clone, Debug)]
 pub struct Network {
     pub name: String,
     pub subnet: Subnet,
-    /// Number of the last host; they count from 1.
+    /// Number of hosts. Host numbers start at 1.
     pub hosts: u16,
 }
 
-/// Names of bridges and veth ends are at most 15 bytes long.
+/// Maximum length of a cell name. The derived bridge and veth names must fit in 15 bytes.
 pub const NAME_MAX: usize = 11;
 
 pub fn bridge(name: &str) -> String {
@@ -45,12 +45,14 @@ pub fn namespace(name: &str, host: u16) -> String {
     format!("{name}-h{host}")
 }
 
-/// The file that stands for the namespace, and that a process enters it by.
+/// Returns the path of a host's network namespace file, which processes open to enter the
+/// namespace.
 pub fn namespace_path(name: &str, host: u16) -> PathBuf {
     Path::new("/run/netns").join(namespace(name, host))
 }
 
-/// The machine's own namespace gets this name, for switches to serve published ports there.
+/// Returns the name given to the machine's root namespace, so that switches can serve published
+/// ports in it.
 fn machine_namespace(name: &str) -> String {
     format!("{name}-up")
 }
@@ -59,7 +61,8 @@ pub fn machine_namespace_path(name: &str) -> PathBuf {
     Path::new("/run/netns").join(machine_namespace(name))
 }
 
-/// Whether this process may make namespaces here; if not, why.
+/// Checks that this process can create network namespaces and bridges. The error is the reason why
+/// not.
 pub fn available() -> Result<(), String> {
     if !rustix::process::geteuid().is_root() {
         return Err("not root".to_owned());
@@ -76,7 +79,7 @@ pub fn available() -> Result<(), String> {
         .map_err(|error| format!("{error:#}"))
 }
 
-/// Whether a bridge of this name is on the machine.
+/// Returns true if the bridge of the cell `name` exists.
 pub fn exists(name: &str) -> bool {
     has_link(&bridge(name))
 }
@@ -85,7 +88,7 @@ pub fn has_link(link: &str) -> bool {
     Path::new("/sys/class/net").join(link).exists()
 }
 
-/// The subnet for a cell of this name, among what the machine reaches now.
+/// Chooses a subnet for the cell `name` that does not overlap the machine's current routes.
 pub fn choose_subnet(name: &str) -> Result<Subnet> {
     let routes = run("ip", &["-json", "-4", "route", "show", "table", "all"])?;
     let taken = subnet::networks_in_use(&routes, &bridge(name))?;
@@ -93,7 +96,8 @@ pub fn choose_subnet(name: &str) -> Result<Subnet> {
         .context("every subnet of 10.83.0.0/16 is in use; use --isolation processes")
 }
 
-/// Held while one cell chooses and changes what all cells share.
+/// Machine-wide lock, held while a cell chooses its subnet or changes network state that all cells
+/// share.
 #[derive(Debug)]
 pub struct MachineLock {
     _file: File,
@@ -110,8 +114,8 @@ pub fn lock_machine() -> Result<MachineLock> {
 }
 
 impl Network {
-    /// Makes what is missing; answers what a user should know of it. `listeners` are the ports of
-    /// the bridge's address that hosts may reach.
+    /// Creates the missing parts of the network, and returns notes for the user. `listeners` are
+    /// the ports on the bridge's address that hosts may reach.
     pub fn set_up(
         &self,
         _lock: &MachineLock,
@@ -169,12 +173,12 @@ impl Network {
     fn set_up_bridge(&self) -> Result<()> {
         let bridge = bridge(&self.name);
         if !has_link(&bridge) {
-            // Without one of its own it takes the lowest of its ports', and changes it when a port
-            // comes or goes: hosts then send to an address that is no more.
+            // Without a fixed MAC address, a bridge uses the lowest address of its ports and
+            // changes it when ports are added or removed. Hosts would then send to a stale address.
             let mac = self.subnet.bridge_mac();
             run("ip", &["link", "add", &bridge, "address", &mac, "type", "bridge"])?;
         }
-        // IPv4 only: nothing of the machine is to be reached by a link-local address either.
+        // Disable IPv6, so that the machine is not reachable through a link-local address.
         let ipv6 = format!("/proc/sys/net/ipv6/conf/{bridge}/disable_ipv6");
         if Path::new(&ipv6).exists() {
             std::fs::write(&ipv6, "1").with_context(|| format!("cannot write {ipv6}"))?;
@@ -225,7 +229,7 @@ impl Network {
         Ok(())
     }
 
-    /// Removes everything; answers what could not be removed.
+    /// Removes the whole network. Continues after a failure, and lists all failures in the error.
     pub fn tear_down(&self) -> Result<()> {
         let lock = lock_machine()?;
         let mut failures = Vec::new();
@@ -236,7 +240,8 @@ impl Network {
             if namespace_path(&self.name, host).exists() {
                 attempt(run("ip", &["netns", "del", &namespace(&self.name, host)]).map(drop));
             }
-            // They go with their namespace, but not if a process still holds that.
+            // A veth pair is deleted with its namespace, unless a process still holds the namespace
+            // open.
             let own = format!("{}-v{host}", self.name);
             for machine_end in std::iter::once(own).chain(uplinks::machine_ends(&self.name, host)) {
                 if has_link(&machine_end)
@@ -248,7 +253,7 @@ impl Network {
             }
         }
         if machine_namespace_path(&self.name).exists() {
-            // Only the name goes.
+            // This removes only the name, not the machine's root namespace.
             attempt(run("ip", &["netns", "del", &machine_namespace(&self.name)]).map(drop));
         }
         if exists(&self.name) {
@@ -265,7 +270,7 @@ impl Network {
         bail!("cannot remove all of the network: {}", failures.join("; "))
     }
 
-    /// Switches IPv4 forwarding on for as long as any cell of this machine needs it.
+    /// Enables IPv4 forwarding for as long as any cell on this machine needs it.
     fn hold_forwarding(&self) -> Result<Option<String>> {
         let folder = Path::new(MACHINE_FOLDER).join("forwarding");
         std::fs::create_dir_all(&folder)
@@ -304,5 +309,6 @@ impl Network {
     }
 }
 
-/// No cell can have this name: it begins with a dot.
+/// Marker file that records that forwarding was disabled before the first cell. The leading dot
+/// avoids a clash with a cell name.
 const WAS_OFF: &str = ".was-off";

@@ -24,11 +24,11 @@ use std::path::{Path, PathBuf};
 pub struct PlanInputs<'a> {
     pub identity: &'a Identity,
     pub name: &'a str,
-    /// Absolute.
+    /// Absolute path of the state directory.
     pub state: &'a Path,
     pub ports: Ports,
     pub port_base: u16,
-    /// `None`: hosts are plain processes.
+    /// `None` if hosts run as plain processes.
     pub subnet: Option<Subnet>,
     pub resolver: &'a Resolver,
 }
@@ -73,7 +73,7 @@ impl PlanInputs<'_> {
         let machine = self.subnet.map_or(LOOPBACK, |subnet| IpAddr::V4(subnet.bridge()));
         let addresses = [
             ("api", LOOPBACK, self.ports.api(replica)),
-            // Served by the API's listener.
+            // The API listener also serves the metrics.
             ("metrics", LOOPBACK, self.ports.api(replica)),
             ("docker", LOOPBACK, self.ports.docker(replica)),
             ("raft", LOOPBACK, self.ports.raft(replica)),
@@ -148,7 +148,7 @@ impl PlanInputs<'_> {
         }
     }
 
-    /// One of its own for every host, and one that the hosts of a cluster share.
+    /// Returns one local datastore per host and one shared datastore per cluster.
     fn datastores(&self) -> Vec<DatastoreEntry> {
         let folder = self.state.join("datastores");
         let local = self
@@ -169,7 +169,7 @@ impl PlanInputs<'_> {
     }
 }
 
-/// Where a process of this state directory keeps things.
+/// Returns the data directory of a process.
 pub fn data_directory(state: &Path, process: &Process) -> PathBuf {
     match &process.host {
         None => state.join(format!("{}-{}", process.kind.name(), process.number)),

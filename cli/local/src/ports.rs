@@ -14,9 +14,9 @@ use std::net::SocketAddr;
 use std::ops::Range;
 use std::path::Path;
 
-/// Most replicas, and most hosts, that one port layout has room for.
+/// Maximum number of replicas, and of hosts, that the port layout supports.
 pub const MEMBERS_MAX: u16 = 9;
-/// Ports from the base on that belong to one cell.
+/// Number of ports that a cell reserves, starting at the base port.
 pub const SPAN: u16 = 70;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,7 +32,7 @@ impl Ports {
         Ok(Self { base })
     }
 
-    /// Those of every process that the cell may come to have.
+    /// Returns the cell's whole port range, including the ports of members that do not exist yet.
     pub fn all(self) -> Range<u16> {
         self.base..self.base + SPAN
     }
@@ -53,7 +53,7 @@ impl Ports {
         self.base + 30 + replica
     }
 
-    /// `own_namespace`: the host has all ports to itself.
+    /// Returns the stream port of `host`. Hosts with their own namespace all use the same port.
     pub fn stream(self, host: u16, own_namespace: bool) -> u16 {
         self.base + 50 + if own_namespace { 0 } else { host }
     }
@@ -63,7 +63,7 @@ impl Ports {
     }
 }
 
-/// Fails if anything listens on one of `addresses`, naming the holder where it can be known.
+/// Fails if any of `addresses` is in use. The error names the listening process if it can be found.
 pub fn require_free(addresses: &[SocketAddr], free_range: &str) -> Result<()> {
     for address in addresses {
         if let Err(error) = std::net::TcpListener::bind(address) {
@@ -78,7 +78,8 @@ pub fn require_free(addresses: &[SocketAddr], free_range: &str) -> Result<()> {
     Ok(())
 }
 
-/// Who listens on `port`, as far as this user may see: `name (pid 12)`.
+/// Describes the process that listens on `port` as `name (pid 12)`, if this user can see the
+/// process.
 fn listening_process(port: u16) -> Option<String> {
     let mut inodes = BTreeSet::new();
     for table in ["/proc/net/tcp", "/proc/net/tcp6"] {
@@ -107,7 +108,7 @@ fn has_socket(process: &Path, inodes: &BTreeSet<u64>) -> bool {
     })
 }
 
-/// Inodes of the sockets that listen on `port`, out of a table such as /proc/net/tcp.
+/// Returns the inodes of the sockets that listen on `port`, from a table such as `/proc/net/tcp`.
 fn listening_inodes(table: &str, port: u16) -> Vec<u64> {
     const LISTEN: &str = "0A";
     table

@@ -48,7 +48,7 @@ pub async fn kill(arguments: &PowerArguments) -> Result<()> {
     guests::power_off(&CellFile { hosts: vec![host], ..cell }).await.map(drop)
 }
 
-/// Lets `berth up` start the host again, and waits until it has.
+/// Lets `berth up` restart the host, and waits until its processes run.
 pub async fn revive(arguments: &PowerArguments) -> Result<()> {
     let (state, cell, host) = find(arguments)?;
     ensure!(
@@ -86,7 +86,7 @@ fn processes<'a>(cell: &'a CellFile, host: &'a HostEntry) -> impl Iterator<Item 
 }
 
 impl Process {
-    /// Whether `berth host kill` keeps it stopped.
+    /// Returns true if `berth host kill` has marked the process to stay stopped.
     pub(crate) fn is_killed(&self) -> bool {
         self.kill_marker().exists()
     }

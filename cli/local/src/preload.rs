@@ -8,7 +8,7 @@ use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// How long the endpoint may stay silent.
+/// Read timeout for requests to the Docker endpoint.
 const READ_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Loads the archives unless the endpoint has images; returns a line for the user.
@@ -37,7 +37,7 @@ async fn load(http: &reqwest::Client, url: &str, archive: &Path) -> Result<Vec<S
     loaded_images(&response.send().await?.text().await?)
 }
 
-/// The image names in the response to a load, which is one JSON object a line.
+/// Extracts the image names from a load response, which has one JSON object per line.
 fn loaded_images(response: &str) -> Result<Vec<String>> {
     let mut names = Vec::new();
     for line in serde_json::Deserializer::from_str(response).into_iter::<Value>() {

@@ -21,7 +21,7 @@ pub struct ProcessIdentity {
 }
 
 impl ProcessIdentity {
-    /// The mark of a live process; `None` if there is none with this pid.
+    /// Returns the identity of the live process `pid`, or `None` if there is no such process.
     pub fn of(pid: u32) -> Result<Option<ProcessIdentity>> {
         let Ok(text) = std::fs::read_to_string(format!("/proc/{pid}/stat")) else {
             return Ok(None);
@@ -34,7 +34,7 @@ impl ProcessIdentity {
         }
     }
 
-    /// Whether the process that the mark was taken of still runs.
+    /// Returns true if the identified process is still running.
     pub fn is_alive(&self) -> bool {
         matches!(ProcessIdentity::of(self.pid), Ok(Some(now)) if now == *self)
     }
@@ -47,7 +47,7 @@ impl ProcessIdentity {
         replace_file(path, serde_json::to_string(self)?.as_bytes())
     }
 
-    /// Sends a signal to the process, unless it is gone. False if it was.
+    /// Sends a signal to the process. Returns false if the process has already exited.
     pub fn signal(&self, signal: rustix::process::Signal) -> Result<bool> {
         let Some(pidfd) = self.pidfd()? else { return Ok(false) };
         match rustix::process::pidfd_send_signal(&pidfd, signal) {
@@ -59,7 +59,7 @@ impl ProcessIdentity {
         }
     }
 
-    /// Blocks until the process has ended, child of ours or not; false if `limit` passed before.
+    /// Blocks until the process exits, whether or not it is a child. Returns false on timeout.
     pub fn wait(&self, limit: Option<Duration>) -> Result<bool> {
         let Some(pidfd) = self.pidfd()? else { return Ok(true) };
         let limit = limit.map(rustix::time::Timespec::try_from).transpose()?;
@@ -67,7 +67,7 @@ impl ProcessIdentity {
         loop {
             match rustix::event::poll(&mut polled, limit.as_ref()) {
                 Ok(ready) => return Ok(ready > 0),
-                // A signal cut it short; the process goes on or not all the same.
+                // Retry after EINTR.
                 Err(rustix::io::Errno::INTR) => {}
                 Err(error) => {
                     return Err(error)
@@ -77,14 +77,16 @@ impl ProcessIdentity {
         }
     }
 
-    /// A descriptor of the process that becomes readable when it ends; `None` if it is gone.
+    /// Opens a pidfd, which becomes readable when the process exits. Returns `None` if it has
+    /// already exited.
     fn pidfd(&self) -> Result<Option<std::os::fd::OwnedFd>> {
         let Some(pid) = i32::try_from(self.pid).ok().and_then(rustix::process::Pid::from_raw)
         else {
             return Ok(None);
         };
         match rustix::process::pidfd_open(pid, rustix::process::PidfdFlags::NONBLOCK) {
-            // The pid could have been reused before it was opened, but not after.
+            // Check the identity after opening: the pid could have been reused before that, but not
+            // afterwards.
             Ok(pidfd) => Ok(self.is_alive().then_some(pidfd)),
             Err(rustix::io::Errno::SRCH) => Ok(None),
             Err(error) => Err(error).with_context(|| format!("cannot watch process {}", self.pid)),
@@ -98,8 +100,8 @@ fn boot_id() -> Result<String> {
     Ok(text.trim().to_owned())
 }
 
-/// The start time in a line of /proc/<pid>/stat; `None` for a zombie and for nonsense. The name in
-/// brackets may itself hold brackets and blanks.
+/// Parses the start time from `/proc/<pid>/stat`. Returns `None` for a zombie or malformed input.
+/// The parenthesized command name may itself contain parentheses and spaces.
 fn start_ticks(stat: &str) -> Option<u64> {
     let (_, rest) = stat.rsplit_once(')')?;
     let mut fields = rest.split_whitespace();

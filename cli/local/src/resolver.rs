@@ -1,22 +1,23 @@
 //! Name servers for processes in a network namespace.
 //!
-//! Where the machine's own resolver listens on loopback, as systemd's does, a host with a namespace
-//! of its own could not reach it. Its processes then see another /etc/resolv.conf, which names the
-//! servers that the machine's resolver itself asks.
+//! If the machine's resolver listens on loopback, as systemd-resolved does, a host in its own
+//! namespace cannot reach it. That host's processes then get a different `/etc/resolv.conf`, which
+//! lists the resolver's upstream servers.
 
 use anyhow::{Context, Result};
 use berth_cli_base::files::replace_file;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
-/// What a machine's configuration means for its namespaces.
+/// How processes in the hosts' namespaces resolve names.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Resolver {
-    /// /etc/resolv.conf serves inside, too. These servers must be let through, if they are ours.
+    /// The machine's `/etc/resolv.conf` also works in a namespace. The firewall must allow these
+    /// servers if they run on this machine.
     AsOnMachine(Vec<Ipv4Addr>),
-    /// Inside, these are to be named instead.
+    /// Namespaces need their own `resolv.conf` with these upstream servers.
     Instead(Vec<Ipv4Addr>),
-    /// The machine's resolver is on loopback, and whom it asks is not known.
+    /// The machine's resolver is on loopback, and its upstream servers are unknown.
     Unknown,
 }
 
@@ -44,7 +45,7 @@ fn name_servers(text: &str) -> Vec<Ipv4Addr> {
 }
 
 impl Resolver {
-    /// The servers that hosts ask.
+    /// Returns the name servers that hosts use.
     pub fn servers(&self) -> &[Ipv4Addr] {
         match self {
             Resolver::AsOnMachine(servers) | Resolver::Instead(servers) => servers,
@@ -52,7 +53,7 @@ impl Resolver {
         }
     }
 
-    /// Where the file for the namespaces lies, if one is needed.
+    /// Returns the path of the namespaces' `resolv.conf`, if they need their own.
     pub fn file(&self, state: &Path) -> Option<PathBuf> {
         match self {
             Resolver::Instead(_) => Some(state.join("config/resolv.conf")),
@@ -60,7 +61,7 @@ impl Resolver {
         }
     }
 
-    /// Writes that file.
+    /// Writes the namespaces' `resolv.conf`, if they need their own.
     pub fn write(&self, state: &Path) -> Result<()> {
         let Some(path) = self.file(state) else { return Ok(()) };
         let text: String =

@@ -5,12 +5,12 @@ use berth_cli_base::tools;
 use std::io::Write;
 use std::process::{Command, Stdio};
 
-/// Standard output of a program that must succeed; its error text is in the error.
+/// Runs a program and returns its stdout. On failure, the error includes its stderr.
 pub fn run(program: &str, arguments: &[&str]) -> Result<String> {
     run_with_input(program, arguments, "")
 }
 
-/// As [`run`], with `input` on standard input.
+/// Like [`run`], with `input` on stdin.
 pub fn run_with_input(program: &str, arguments: &[&str], input: &str) -> Result<String> {
     let path = tools::find(program).with_context(|| format!("{program} is not installed"))?;
     let shown = || format!("{program} {}", arguments.join(" "));
@@ -22,7 +22,7 @@ pub fn run_with_input(program: &str, arguments: &[&str], input: &str) -> Result<
         .spawn()
         .with_context(|| format!("cannot run `{}`", shown()))?;
     if let Some(mut stdin) = child.stdin.take() {
-        // A program that ended without reading says why on its own.
+        // Ignore a broken pipe: a program that exits early reports its own error.
         let _closed = stdin.write_all(input.as_bytes());
     }
     let output = child.wait_with_output().with_context(|| format!("cannot run `{}`", shown()))?;

@@ -32,7 +32,7 @@ impl Signals {
         })
     }
 
-    /// The next call. Cancel-safe.
+    /// Waits for the next signal and returns its request. Cancel-safe.
     pub async fn next(&mut self) -> SignalRequest {
         tokio::select! {
             _ = self.interrupt.recv() => SignalRequest::TakeDown,

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 const LOCK: &str = "up.lock";
 
-/// The directory to use if none is named: `$XDG_STATE_HOME/berth` or `~/.local/state/berth`.
+/// Returns the default state directory: `$XDG_STATE_HOME/berth` or `~/.local/state/berth`.
 pub fn default_directory() -> Result<PathBuf> {
     let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty());
     variable("XDG_STATE_HOME")
@@ -23,8 +23,8 @@ pub fn default_directory() -> Result<PathBuf> {
         .context("no state directory; pass --state, or set HOME")
 }
 
-/// Makes the directory if need be, and says whether it was made; for its owner only, since keys lie
-/// in it.
+/// Returns the canonical state directory, and whether it had to be created. It is created with mode
+/// 0700 because it holds private keys.
 pub fn open(directory: Option<PathBuf>) -> Result<(PathBuf, bool)> {
     let directory = match directory {
         Some(directory) => directory,
@@ -42,20 +42,22 @@ pub fn open(directory: Option<PathBuf>) -> Result<(PathBuf, bool)> {
     Ok((whole.with_context(|| format!("cannot find {}", directory.display()))?, made))
 }
 
-/// Removes a directory in which nothing but the lock came to be; anything else stays.
+/// Removes a state directory that contains only the lock file. Any other content keeps the
+/// directory in place.
 pub fn discard_unused(state: &Path) {
     let _stays = std::fs::remove_file(state.join(LOCK)).and_then(|()| std::fs::remove_dir(state));
 }
 
-/// Held by the one `berth up` or `berth down` that works on a state directory. The kernel lets it
-/// go when the process ends, however it ends.
+/// Exclusive lock that `berth up` or `berth down` holds on a state directory. The kernel releases
+/// it whenever the process exits.
 #[derive(Debug)]
 pub struct StateLock {
     _file: File,
 }
 
 impl StateLock {
-    /// Takes the lock; if another holds it, its mark is the answer.
+    /// Tries to take the lock. If another process holds it, the inner error is that process's
+    /// identity, if known.
     pub fn take(state: &Path) -> Result<std::result::Result<StateLock, Option<ProcessIdentity>>> {
         let path = state.join(LOCK);
         let mut file = File::options()
@@ -82,12 +84,12 @@ impl StateLock {
         }
     }
 
-    /// Whether a `berth up` or `berth down` is running. It does not take the lock.
+    /// Returns true if a `berth up` or `berth down` is running. Does not take the lock.
     pub fn is_held(state: &Path) -> bool {
         ProcessIdentity::read(&state.join(LOCK)).is_some_and(|holder| holder.is_alive())
     }
 
-    /// For `up`: nobody else may be at work.
+    /// Takes the lock for `berth up`. Fails if another process holds it.
     pub fn take_or_fail(state: &Path) -> Result<StateLock> {
         match Self::take(state)? {
             Ok(lock) => Ok(lock),
@@ -102,7 +104,7 @@ impl StateLock {
         }
     }
 
-    /// For `down`: asks the supervising process to release the lock, and waits for it.
+    /// Takes the lock for `berth down`: signals the supervisor to release it, and waits.
     pub async fn take_over(state: &Path, limit: Duration) -> Result<StateLock> {
         let mut told: Option<ProcessIdentity> = None;
         let taken = berth_cli_base::clock::wait_until(limit, || {
@@ -133,14 +135,14 @@ impl StateLock {
         }
     }
 
-    /// Waits until `successor` holds the lock, or has ended.
+    /// Waits until `successor` holds the lock. Fails if `successor` exits first.
     pub async fn handed_to(
         state: &Path,
         successor: &ProcessIdentity,
         limit: Duration,
     ) -> Result<()> {
         let held = berth_cli_base::clock::wait_until(limit, || async {
-            // Only looked at: taking it for a moment could make the successor fail.
+            // Only read the lock file: taking the lock even briefly could make the successor fail.
             match ProcessIdentity::read(&state.join(LOCK)) {
                 Some(holder) if holder == *successor => Ok(()),
                 Some(_) | None => Err("it has not taken over".to_owned()),

@@ -17,18 +17,18 @@ impl Subnet {
         Self { third }
     }
 
-    /// The bridge, in the machine's own namespace.
+    /// Returns the address of the bridge, which is in the machine's root namespace.
     pub fn bridge(self) -> Ipv4Addr {
         Ipv4Addr::new(10, 83, self.third, 1)
     }
 
-    /// Locally administered, and ends with the bridge's IP address.
+    /// Returns a locally administered MAC address that ends with the bridge's IP address.
     pub fn bridge_mac(self) -> String {
         let [first, second, third, last] = self.bridge().octets();
         format!("06:00:{first:02x}:{second:02x}:{third:02x}:{last:02x}")
     }
 
-    /// Host `number`, counted from 1 to 200.
+    /// Returns the address of host `number`, which ranges from 1 to 200.
     pub fn host(self, number: u16) -> Ipv4Addr {
         let last = u8::try_from(10 + number.min(200)).unwrap_or(u8::MAX);
         Ipv4Addr::new(10, 83, self.third, last)
@@ -48,16 +48,16 @@ impl std::fmt::Display for Subnet {
     }
 }
 
-/// A network that the machine already reaches.
+/// A network to which the machine already has a route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Network {
     address: Ipv4Addr,
     prefix: u32,
 }
 
-/// The first subnet for `name` into which no network of `taken` reaches.
+/// Returns the first subnet for `name` that overlaps no network in `taken`.
 pub fn choose(name: &str, taken: &[Network]) -> Option<Subnet> {
-    // FNV-1a: any fixed function will do, and this one is short.
+    // FNV-1a, chosen for brevity: any stable hash would do.
     let start = name
         .bytes()
         .fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193));
@@ -67,7 +67,8 @@ pub fn choose(name: &str, taken: &[Network]) -> Option<Subnet> {
         .find(|subnet| !taken.iter().any(|network| subnet.contains(*network)))
 }
 
-/// Networks out of `ip -json -4 route show table all`, those through `own` left out.
+/// Parses the networks from `ip -json -4 route show table all`, except routes through the device
+/// `own`.
 pub fn networks_in_use(routes: &str, own: &str) -> Result<Vec<Network>> {
     #[derive(serde::Deserialize)]
     struct Route {
@@ -79,7 +80,7 @@ pub fn networks_in_use(routes: &str, own: &str) -> Result<Vec<Network>> {
         serde_json::from_str(routes).context("cannot parse the output of `ip -json route`")?;
     let parsed = routes.iter().filter(|route| route.dev != own).filter_map(|route| {
         let (address, prefix) = route.dst.split_once('/').unwrap_or((&route.dst, "32"));
-        // "default" reaches everything and takes nothing.
+        // Skip the `default` route, which occupies no subnet.
         let IpAddr::V4(address) = address.parse().ok()? else { return None };
         let prefix = prefix.parse().ok()?;
         (prefix > 0).then_some(Network { address, prefix })

@@ -6,7 +6,7 @@ use std::io::Write;
 use std::path::Path;
 
 pub fn print(state: &Path, cell: &CellFile, adopted: usize, has_images: bool) {
-    // A closed stdout must not end the cell.
+    // A closed stdout must not stop the cell.
     let _gone = std::io::stdout().write_all(text(state, cell, adopted, has_images).as_bytes());
 }
 
@@ -50,7 +50,8 @@ fn text(state: &Path, cell: &CellFile, adopted: usize, has_images: bool) -> Stri
     text
 }
 
-/// What to type for this program: its whole path where the search path does not lead to one.
+/// Returns the command that runs this program: `berth` if that is on the search path, else the full
+/// path.
 fn program() -> String {
     match (tools::find("berth"), std::env::current_exe()) {
         (None, Ok(path)) => path.display().to_string(),
@@ -58,7 +59,7 @@ fn program() -> String {
     }
 }
 
-/// `1 host`, `3 hosts`.
+/// Formats a count with its noun: `1 host`, `3 hosts`.
 pub fn count(number: usize, what: &str) -> String {
     format!("{number} {what}{}", if number == 1 { "" } else { "s" })
 }

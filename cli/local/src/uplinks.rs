@@ -11,19 +11,19 @@ use super::shell::run;
 use anyhow::{Context, Result, bail};
 use std::collections::BTreeSet;
 
-/// As hosts name it, and their bridge on it.
+/// An external network: its name in the host configuration, and each host's bridge to it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Uplink {
     pub name: String,
     pub bridge: String,
 }
 
-/// One for each network, in the names of links.
+/// Letters that distinguish the uplinks in interface names, one letter per uplink.
 const LETTERS: [char; 4] = ['a', 'b', 'c', 'd'];
-/// The kernel's.
+/// The kernel's limit on the length of an interface name.
 const INTERFACE_NAME_MAX: usize = 15;
 
-/// `lan=br-lan`.
+/// Parses `NAME=BRIDGE`, such as `lan=br-lan`.
 pub fn read(text: &str) -> Result<Uplink, String> {
     let is_word = |word: &str| {
         !word.is_empty()
@@ -55,7 +55,7 @@ pub fn check(uplinks: &[Uplink]) -> Result<()> {
     Ok(())
 }
 
-/// The hosts' namespaces must be there.
+/// Connects every host to every uplink. The hosts' namespaces must already exist.
 pub fn set_up(name: &str, hosts: u16, uplinks: &[Uplink]) -> Result<()> {
     for host in 1..=hosts {
         for (uplink, letter) in uplinks.iter().zip(LETTERS) {
@@ -66,7 +66,7 @@ pub fn set_up(name: &str, hosts: u16, uplinks: &[Uplink]) -> Result<()> {
     Ok(())
 }
 
-/// What of them may be in the machine's own namespace.
+/// Returns all possible names of a host's uplink veth ends in the machine's root namespace.
 pub fn machine_ends(name: &str, host: u16) -> impl Iterator<Item = String> {
     LETTERS.into_iter().map(move |letter| machine_end(name, letter, host))
 }
@@ -76,7 +76,8 @@ fn machine_end(name: &str, letter: char, host: u16) -> String {
 }
 
 fn join(name: &str, host: u16, letter: char, uplink: &str) -> Result<()> {
-    /// The host has no address there, and must not answer for those that it has elsewhere.
+    /// Disables ARP replies and IPv6 on the bridge. The host has no address there and must not
+    /// answer for its other addresses.
     const SILENCE: &str = "cd /proc/sys/net && echo 8 > ipv4/conf/$0/arp_ignore && \
                            if [ -d ipv6 ]; then echo 1 > ipv6/conf/$0/disable_ipv6; fi";
     let namespace = namespace(name, host);

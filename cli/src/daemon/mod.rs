@@ -26,7 +26,7 @@ pub struct Arguments {
     pub own_session: bool,
 }
 
-/// Runs one process to its end.
+/// Runs a daemon until it exits.
 pub fn run<F: Future<Output = Result<()>>>(
     process: fn(Arguments) -> F,
     arguments: Arguments,
@@ -35,12 +35,13 @@ pub fn run<F: Future<Output = Result<()>>>(
     if arguments.own_session {
         make_session()?;
     }
-    // The HTTP server tells of each of its threads, and the tunnel between switches of each try to reach a host.
+    // Silence noisy dependencies: actix logs each worker thread, and boringtun each attempt to
+    // reach a host.
     logging::start(log_format, "info,actix_server=warn,boringtun=off")?;
     actix_rt::System::new().block_on(process(arguments))
 }
 
-/// A session of its own, unless this process has one already.
+/// Calls `setsid`, unless this process already has its own session.
 pub fn make_session() -> Result<()> {
     match rustix::process::setsid() {
         Ok(_) | Err(rustix::io::Errno::PERM) => Ok(()),
@@ -48,7 +49,8 @@ pub fn make_session() -> Result<()> {
     }
 }
 
-/// Each host, client and stream is an open file; the soft limit of most systems is 1,024.
+/// Raises the open file limit to its maximum. Each host, client and stream needs a descriptor, and
+/// the soft limit is usually 1,024.
 fn raise_open_files() {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let maximum = getrlimit(Resource::Nofile).maximum;

@@ -12,20 +12,22 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// A certificate with fewer days left is renewed.
+/// A certificate is renewed when it has fewer than this many days left.
 pub const DAYS_BEFORE: u64 = 90;
 const PERIOD: Duration = Duration::from_secs(3600);
-/// After the first failure, when the schedulers may just be starting; doubled up to the period.
+/// Delay after the first failure, when the schedulers may still be starting. Doubles up to
+/// `PERIOD`.
 const FIRST_RETRY: Duration = Duration::from_secs(5);
 
 pub enum Issuer {
-    /// The directory of the authority.
+    /// Sign locally with the CA in this directory.
     Local(PathBuf),
-    /// Schedulers, of which one must have it.
+    /// Request the certificate from these schedulers. At least one must have the CA key.
     Schedulers(Vec<String>),
 }
 
-/// Never returns. `issuer` is asked anew each time.
+/// Renews the certificate whenever it nears expiry. Never returns. Calls `issuer` again for each
+/// attempt.
 pub async fn keep_renewed(tls: Tls, files: TlsFiles, issuer: impl AsyncFn() -> Issuer) {
     let mut retry = FIRST_RETRY;
     loop {
@@ -66,7 +68,8 @@ async fn renew(tls: &Tls, files: &TlsFiles, issuer: Issuer) -> Result<()> {
     Ok(tls.replace_certificate(files, &certificate)?)
 }
 
-/// One by one: a client does not pass over a scheduler that answers that it has no authority.
+/// Tries each scheduler separately, because the client does not fail over when a scheduler responds
+/// that it has no CA key.
 async fn request_certificate(
     tls: &Tls,
     urls: &[String],
@@ -86,7 +89,8 @@ async fn request_certificate(
     Err(first.unwrap_or_else(|| anyhow!("no scheduler with `join.authority` is known")))
 }
 
-/// `/v1` of the configured schedulers, and then of all that the node knows.
+/// Returns the `/v1` URLs of the configured schedulers, followed by the other schedulers that the
+/// node knows.
 pub fn schedulers_of_node(config: &NodeConfig) -> Vec<String> {
     let heard = berth_node::session::SCHEDULERS.load(&config.state_directory).ok().flatten();
     let known = heard.map_or_else(|| config.schedulers.clone(), |heard| heard.addresses);

@@ -87,7 +87,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     tracing::info!("scheduler shutting down");
     docker.shutdown().await;
     api.shutdown().await;
-    // Hands leadership over first, so that the others need no election timeout.
+    // Transfers leadership first, so that the other replicas need not wait for an election timeout.
     scheduler.shutdown().await;
     match stopped {
         None => Ok(()),

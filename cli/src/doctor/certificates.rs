@@ -10,7 +10,7 @@ pub fn check(machine: &Machine) -> Vec<DoctorFinding> {
     let scheduler = machine.scheduler.as_ref().map(|it| ("scheduler", it.tls.files()));
     let node = machine.node.as_ref().map(|it| ("node", it.tls.files()));
     let finding = |(role, files)| match Tls::load(&files).as_ref().map(days_left) {
-        // A renewal is tried every hour.
+        // Renewal runs only hourly, so allow one day of slack.
         Ok(days) if days + 1 >= DAYS_BEFORE => {
             ok(CHECK, format!("the {role}'s certificate is valid for {days} days"))
         }

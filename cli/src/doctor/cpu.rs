@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-/// `sysfs` is the kernel's directory of CPUs.
+/// Checks the host's CPU vulnerabilities and SMT. `sysfs` is normally `/sys/devices/system/cpu`.
 pub fn of_host(sysfs: &Path) -> [DoctorFinding; 2] {
     let entries = fs::read_dir(sysfs.join("vulnerabilities")).into_iter().flatten().flatten();
     let open = entries.filter(|entry| {
@@ -34,7 +34,8 @@ pub fn of_host(sysfs: &Path) -> [DoctorFinding; 2] {
     [flaws, smt]
 }
 
-/// `None` without KVM, and before the first start of a guest.
+/// Checks the CPU protections that guests get. Returns `None` without KVM, or if no guest has
+/// started yet.
 pub async fn of_guests(node: &NodeConfig) -> Option<DoctorFinding> {
     let model = qemu::last_cpu_model(&node.state_directory)?;
     if node.accelerator == AcceleratorChoice::Tcg {
@@ -48,7 +49,7 @@ fn compare(model: &str, offered: &BTreeSet<String>, cluster: &str) -> DoctorFind
     const CHECK: &str = "guest cpu";
     let (name, flags) = split_flags(model);
     let level = CpuLevel::named(name).or((name == CpuLevel::V2.model()).then_some(CpuLevel::V2));
-    // QEMU's other models have protections of their own.
+    // QEMU's other CPU models define their own protections.
     let Some(level) = level else { return ok(CHECK, model) };
     let is_given = |flag: &&String| flags.split(",+").any(|it| split_flags(it).0 == *flag);
     let missing: Vec<&str> =

@@ -169,7 +169,7 @@ fn watchdog(keeper: &KeeperConfig) -> DoctorFinding {
         let fix = "for failover between hosts, set `watchdog` in keeper.toml (--watchdog)";
         return warning(CHECK, "none is configured, so fences are weak", fix);
     };
-    // Opening it would arm it.
+    // Read the watchdog's attributes without opening the device, which would arm it.
     let (shown, identity) = (device.display(), watchdog::attribute(device, "identity"));
     if !device.exists() {
         failure(

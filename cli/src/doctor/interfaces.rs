@@ -24,13 +24,14 @@ struct Route {
     dev: Option<String>,
 }
 
-/// The interface that has this address.
+/// Returns the interface that has the address `ip`.
 pub fn with(ip: IpAddr) -> Option<Interface> {
     let mut all = list::<Interface>(&["address"]).into_iter();
     all.find(|interface| interface.addr_info.iter().any(|address| address.local == ip))
 }
 
-/// Of the interface with the default route, else of any; IPv4 first. Loopback if there is none.
+/// Returns a global address, preferring the interface with the default route and then IPv4. Falls
+/// back to loopback.
 pub fn main_address() -> IpAddr {
     let default = list::<Route>(&["route", "show", "default"]).into_iter().find_map(|it| it.dev);
     let interfaces = list::<Interface>(&["address"]);
@@ -43,7 +44,7 @@ pub fn main_address() -> IpAddr {
     best.map_or(Ipv4Addr::LOCALHOST.into(), |(_, address)| address.local)
 }
 
-/// Empty without iproute2.
+/// Runs `ip -json` and parses its output. Returns an empty list if iproute2 is missing.
 fn list<T: DeserializeOwned>(arguments: &[&str]) -> Vec<T> {
     let program = berth_cli_base::tools::find("ip");
     let output = program.and_then(|ip| Command::new(ip).arg("-json").args(arguments).output().ok());

@@ -37,20 +37,20 @@ pub struct Arguments {
     layout: Layout,
 }
 
-/// The processes of a machine.
+/// The configurations of the berth processes on a machine.
 #[derive(Default)]
 pub struct Machine {
     pub scheduler: Option<SchedulerConfig>,
     pub node: Option<NodeConfig>,
     pub keeper: Option<KeeperConfig>,
     pub switch: Option<SwitchConfig>,
-    /// A datastore that is yet to be made.
+    /// A datastore directory that setup has not created yet.
     pub own_datastore: Option<PathBuf>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
-    /// It has no certificates or assets yet, and nothing runs.
+    /// The machine is not set up: it has no certificates or assets, and no process runs.
     Planned,
     Installed,
 }

@@ -6,7 +6,7 @@ use std::io::{self, ErrorKind};
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
-/// Of container networks, unless they are given another.
+/// Default MTU of Docker networks.
 const NETWORK_MTU: u32 = 1400;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -11,10 +11,10 @@ use std::path::Path;
 use std::time::Duration;
 
 const CHECK: &str = "datastore";
-/// A hard NFS mount whose server is away never answers.
+/// Timeout per datastore: a hard NFS mount blocks forever while its server is down.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// `to_be_made` is a datastore that need not exist yet.
+/// Checks the node's datastores, except `not_yet_created`, which need not exist yet.
 pub fn check(node: &NodeConfig, to_be_made: Option<&Path>) -> Vec<DoctorFinding> {
     let mut findings = Vec::new();
     for datastore in node.datastores.iter().filter(|it| Some(it.path.as_path()) != to_be_made) {
@@ -57,7 +57,7 @@ fn examine(DatastoreOptions { name, path, .. }: &DatastoreOptions) -> Vec<Doctor
     findings
 }
 
-/// On this host alone; nodes try the locks between hosts all the time.
+/// Tests file locks on this host only. Running nodes continuously test locks between hosts.
 fn try_locks(directory: &Path) -> io::Result<()> {
     let path = directory.join(format!(".probe-{:016x}", rand::random::<u64>()));
     let tried = (|| {

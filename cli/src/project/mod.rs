@@ -1,5 +1,5 @@
-//! The subcommands that work through the user's `docker` client, on the endpoint that it selects:
-//! `berth files`, `berth compose` and `berth pod`.
+//! The subcommands that run the user's `docker` client against its current endpoint: `berth files`,
+//! `berth compose` and `berth pod`.
 
 pub mod compose;
 mod docker;

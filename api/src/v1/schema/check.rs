@@ -8,22 +8,22 @@ use serde_json::Value;
 /// Why a body is invalid.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ValidationError {
-    /// It is not JSON, or too deep.
+    /// The body is not JSON, or is nested too deeply.
     Syntax(String),
-    /// It is JSON, but what stands at `at` does not fit.
+    /// The body is JSON, but the value at path `at` violates the schema.
     Schema { at: String, what: String },
 }
 
-/// How the numbers of a body that fits are written.
+/// The notation of the integers in a valid body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Numbers {
     Plain,
-    /// Some whole numbers as `3.0` or `3e0`, which are whole to JSON Schema but not to every
-    /// reader: see [`plain`].
+    /// Some integers are written as `3.0` or `3e0`. JSON Schema accepts these, but not every
+    /// deserializer does: see [`plain`].
     Fractional,
 }
 
-/// Whether `body` is JSON that fits.
+/// Validates the JSON `body` against the schema `node`.
 pub fn check(node: &Node, body: &[u8]) -> Result<Numbers, ValidationError> {
     let trouble = ValidationState::default();
     let mut json = serde_json::Deserializer::from_slice(body);
@@ -45,7 +45,7 @@ pub fn check(node: &Node, body: &[u8]) -> Result<Numbers, ValidationError> {
     })
 }
 
-/// A body that fits, its whole numbers written without a fraction.
+/// Rewrites a valid body so that its integers have no fraction or exponent.
 pub fn plain(body: &[u8]) -> Result<Vec<u8>, serde_json::Error> {
     let mut value: Value = serde_json::from_slice(body)?;
     flatten(&mut value);
@@ -65,7 +65,7 @@ fn flatten(value: &mut Value) {
     }
 }
 
-/// Beyond this, not every whole number is a floating-point one.
+/// 2^53. Above this value, `f64` cannot represent every integer.
 const EXACT_MAX: f64 = 9_007_199_254_740_992.0;
 
 #[expect(clippy::cast_possible_truncation, reason = "it is whole and within bounds")]

@@ -1,10 +1,10 @@
-//! JSON in memory, in which no object names a member twice.
+//! Deserializes JSON into a `Value`, and rejects duplicate object keys.
 
 use serde::de::{Deserialize, Deserializer, Error, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value};
 use std::fmt;
 
-/// `serde_json` alone would keep the last of several members of one name, and say nothing.
+/// A JSON value without duplicate keys. Plain `serde_json` would silently keep the last duplicate.
 pub(super) struct Distinct(pub Value);
 
 struct Reader;

@@ -16,5 +16,5 @@ mod walk;
 pub use check::{Numbers, ValidationError, check, plain};
 pub use node::{Node, compile};
 
-/// Deeper bodies are refused.
+/// Maximum nesting depth of a request body.
 pub const DEPTH_MAX: u32 = 32;

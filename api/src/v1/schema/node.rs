@@ -1,9 +1,9 @@
-//! A schema, compiled: references followed, patterns built.
+//! Compiles a JSON Schema: resolves references and builds the regexes.
 
 use regex_lite::Regex;
 use serde_json::{Map, Value};
 
-/// Types of JSON values, as a set.
+/// A set of JSON types.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Types(u8);
 
@@ -33,14 +33,14 @@ impl Types {
         Types(self.0 | other.0)
     }
 
-    /// For people: `string or null`.
+    /// Formats the set for error messages: `string or null`.
     pub fn names(self) -> String {
         let held = Self::NAMES.iter().filter(|(_, one)| self.has(*one)).map(|(name, _)| *name);
         held.collect::<Vec<_>>().join(" or ")
     }
 }
 
-/// What one value may be.
+/// The compiled constraints on one JSON value.
 #[derive(Clone, Debug, Default)]
 pub struct Node {
     pub types: Types,
@@ -50,9 +50,9 @@ pub struct Node {
     pub min_length: Option<usize>,
     pub max_length: Option<usize>,
     pub pattern: Option<Regex>,
-    /// The only texts.
+    /// Allowed strings, from `enum` or `const`.
     pub words: Option<Vec<String>>,
-    /// The only truth value.
+    /// The required boolean value, from `const`.
     pub truth: Option<bool>,
     pub items: Option<Box<Node>>,
     pub min_items: Option<usize>,
@@ -62,7 +62,7 @@ pub struct Node {
     pub others: Others,
     pub names: Option<Box<Node>>,
     pub max_properties: Option<usize>,
-    /// Exactly one of these must be there.
+    /// Names of properties of which exactly one must be present.
     pub one_of: Vec<String>,
     /// The variants of a tagged object.
     pub variants: Option<Variants>,
@@ -75,7 +75,7 @@ pub struct Property {
     pub node: Node,
 }
 
-/// Members that have no name of their own in the schema.
+/// The schema's `additionalProperties`: the rule for fields that it does not list.
 #[derive(Clone, Debug, Default)]
 pub enum Others {
     #[default]
@@ -86,7 +86,7 @@ pub enum Others {
 
 #[derive(Clone, Debug)]
 pub struct Variants {
-    /// The member that tells them apart.
+    /// Name of the discriminator field.
     pub tag: String,
     pub of: Vec<(String, Node)>,
 }
@@ -99,7 +99,7 @@ pub struct UnsupportedSchema {
     what: String,
 }
 
-/// Compiles `schema`; `definitions` are what it refers to, by name.
+/// Compiles `schema`, resolving references by name in `definitions`.
 pub fn compile(
     schema: &Value,
     definitions: &Map<String, Value>,
@@ -111,9 +111,9 @@ struct Compiler<'a> {
     definitions: &'a Map<String, Value>,
 }
 
-/// Deeper nesting of a schema means that it refers to itself.
+/// A schema nested deeper than this is assumed to be recursive.
 const NESTING_MAX: u32 = 32;
-/// Said for readers, of no weight here.
+/// Annotation keywords, which do not affect validation.
 const ANNOTATIONS: [&str; 8] =
     ["title", "description", "default", "examples", "example", "format", "deprecated", "$schema"];
 
@@ -198,7 +198,8 @@ impl Compiler<'_> {
         Ok(properties)
     }
 
-    /// Three forms are known: something or null, exactly one of some members, and tagged variants.
+    /// Compiles `oneOf` or `anyOf`. Supports a nullable type, exactly one of several required
+    /// fields, a string enum, and tagged variants.
     fn alternatives(
         &self,
         value: &Value,
@@ -228,7 +229,7 @@ impl Compiler<'_> {
             node.one_of = names;
             return Ok(());
         }
-        // Unit variants of an enum, each described: so many texts.
+        // An enum of documented unit variants becomes a list of allowed strings.
         let text = |one: &Value| match one["const"].as_str() {
             Some(word) => Some(vec![word.to_owned()]),
             None => texts(&one["enum"]).ok(),
@@ -286,7 +287,8 @@ fn size(value: &Value) -> Result<usize, String> {
 
 fn pattern(value: &Value) -> Result<Regex, String> {
     let text = value.as_str().ok_or_else(|| format!("{value} is not a pattern"))?;
-    // The document's dialect is ECMA-262's, where a code unit is \u0000; here it is \x{0000}.
+    // The document uses ECMA-262 regex syntax, which writes NUL as `\u0000`. Translate it to `\x00`
+    // for the regex engine.
     let text = text.replace("\\u0000", "\\x00");
     Regex::new(&text).map_err(|error| format!("pattern {text}: {error}"))
 }

@@ -1,4 +1,4 @@
-//! The walk over a body, node by node beside its schema.
+//! Validates a body during deserialization, walking the JSON and its schema in step.
 
 use super::DEPTH_MAX;
 use super::check::whole_of;
@@ -20,7 +20,7 @@ pub(super) enum JsonPathSegment {
 #[derive(Default)]
 pub(super) struct ValidationState {
     pub what: RefCell<Option<String>>,
-    /// Innermost first.
+    /// Path of the violation, innermost segment first.
     pub at: RefCell<Vec<JsonPathSegment>>,
     pub fractional: Cell<bool>,
 }
@@ -49,7 +49,7 @@ impl<'de> DeserializeSeed<'de> for Seed<'_> {
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<(), D::Error> {
         match &self.node.variants {
-            // The tag may come last: what it decides is looked at once it is known.
+            // The tag may be the last field, so buffer the whole object before validating it.
             Some(variants) => {
                 let Distinct(value) = Distinct::deserialize(deserializer)?;
                 self.variant(variants, &value).map_err(D::Error::custom)
@@ -113,7 +113,8 @@ impl Seed<'_> {
             return Err(self.trouble.found(format!("expected one of {}", words.join(", "))));
         }
         let (least, most) = (node.min_length.unwrap_or(0), node.max_length.unwrap_or(usize::MAX));
-        // Bytes are never fewer than characters, so short texts need no counting.
+        // A character takes 1 to 4 bytes, so the byte length often makes counting characters
+        // unnecessary.
         if text.len() > most || text.len() < least.saturating_mul(4) {
             let length = text.chars().count();
             if length < least || length > most {
@@ -258,7 +259,7 @@ impl<'de> Visitor<'de> for Seed<'_> {
 }
 
 impl Seed<'_> {
-    /// Whether what must be there is.
+    /// Checks that the required fields are present. `seen` has one bit per property.
     fn complete<E: Error>(&self, seen: u128) -> Result<(), E> {
         let there = |position: usize| seen >> position & 1 == 1;
         for (position, property) in self.node.properties.iter().enumerate() {
@@ -281,7 +282,7 @@ impl Seed<'_> {
 }
 
 enum Key<'a> {
-    /// Position of the property.
+    /// Index into the schema's `properties`.
     Known(usize),
     Other(String, Option<&'a Node>),
 }
@@ -345,7 +346,7 @@ fn type_of(value: &Value) -> &'static str {
     }
 }
 
-/// What to do in place of asking for what cannot be had.
+/// Returns a hint for a commonly misplaced or unsupported field name.
 fn hint(name: &str) -> &'static str {
     match name {
         "disks" => {

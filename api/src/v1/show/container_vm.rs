@@ -1,4 +1,4 @@
-//! Container VMs.
+//! Views of container VMs.
 
 use super::incident::last_loss;
 use super::reservation::{demand, numa_nodes};
@@ -14,13 +14,13 @@ use std::collections::BTreeMap;
 pub fn container_vm(fleet: &Fleet, vm: &ContainerVm) -> ContainerVmView {
     let host = vm.state.charged().map(|(host, _)| host).or(vm.last_host);
     let mut shown = meta(fleet, &vm.meta);
-    // Docker's labels are the container's too; those given through `/v1` win.
+    // Include the container's Docker labels. Labels set through `/v1` take precedence.
     for (name, value) in &vm.spec.labels {
         shown.labels.entry(name.clone()).or_insert_with(|| value.clone());
     }
     let attachments = vm.spec.network.attachments();
     let nics = attachments.into_iter().flat_map(|has| &has.nics);
-    // A server on a container network may have given none yet.
+    // The DHCP server of a container network may not have assigned an address yet.
     let addresses = nics.map(|nic| nic.address).filter(|address| !address.is_unspecified());
     let care = HaPolicy::of(&vm.spec);
     ContainerVmView {
@@ -51,7 +51,8 @@ pub fn container_vm(fleet: &Fleet, vm: &ContainerVm) -> ContainerVmView {
     }
 }
 
-/// Where each is published: at hosts, or at its own address on a container network.
+/// Formats the published ports, each at its host address or at the VM's own address on a container
+/// network.
 fn ports(fleet: &Fleet, has: &Attachments) -> Vec<String> {
     if has.ports.is_empty() {
         return Vec::new();
@@ -89,12 +90,12 @@ fn state(fleet: &Fleet, state: &VmState) -> StateView {
     }
 }
 
-/// The name of a state by its position in `VmState::NAMES`.
+/// Returns the state name at `position` in `VmState::NAMES`.
 pub fn state_name(position: u8) -> Option<String> {
     VmState::NAMES.get(usize::from(position)).map(|name| (*name).to_owned())
 }
 
-/// The number of `owner`'s container VMs in each state.
+/// Counts `owner`'s container VMs in each state.
 pub fn container_vm_counts(fleet: &Fleet, owner: EndpointId) -> BTreeMap<String, u64> {
     let counts = fleet.reported_counts(owner).into_iter();
     counts.map(|(name, count)| (name.to_owned(), count)).collect()

@@ -1,4 +1,4 @@
-//! Incidents, and what hosts, clusters and container VMs show of them.
+//! Views of incidents, and the incident details in the views of hosts, clusters and container VMs.
 
 use super::{cell_name, cluster_name, datastore_name, host_name, meta};
 use berth_model::availability::witness::{HostConnectivity, LeaseStatus};
@@ -69,7 +69,8 @@ pub(super) fn evidence(fleet: &Fleet, incident: &Incident) -> Vec<EvidenceView> 
             says: says.map(str::to_owned),
         }
     };
-    // The other leases were read before or after the diagnosis that a closed incident keeps.
+    // A closed incident shows only the evidence for its final diagnosis. The other leases were read
+    // before or after that diagnosis.
     let is_relevant = |seen: &&Evidence| {
         let is_unreadable = matches!(seen.lease, LeaseStatus::Missing | LeaseStatus::Stale);
         incident.ended.is_none() || is_unreadable || seen.supports(incident.finding)
@@ -88,7 +89,7 @@ pub(super) fn last_loss(fleet: &Fleet, id: ContainerId) -> Option<LossView> {
     })
 }
 
-/// What keeps a container VM of this incident from running.
+/// Explains why a container VM affected by `incident` is not running.
 pub fn why_down(fleet: &Fleet, incident: &Incident, vm: &ContainerVm) -> String {
     match incident.casualties.get(&vm.id) {
         Some(casualty) => waits(vm, casualty).unwrap_or_else(|| "it is starting".to_owned()),
@@ -96,7 +97,8 @@ pub fn why_down(fleet: &Fleet, incident: &Incident, vm: &ContainerVm) -> String 
     }
 }
 
-/// Its own reason first: to arm the cluster or to release its brake would not change that.
+/// Explains why a VM has not failed over. A reason specific to the VM takes priority, because
+/// arming the cluster or releasing the brake would not help.
 fn why_left(fleet: &Fleet, incident: &Incident, vm: &ContainerVm) -> String {
     if let Err(hindrance) = fleet.rescue(incident, vm) {
         return hindrance.to_string();

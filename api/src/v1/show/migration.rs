@@ -1,4 +1,4 @@
-//! Migrations, drains of hosts, and advice.
+//! Views of migrations, host drains and balancing proposals.
 
 use super::super::page::revision;
 use super::{cell_name, cluster_name, endpoint_name, host_name};
@@ -98,7 +98,7 @@ fn leaving(fleet: &Fleet, id: ContainerId, how: &Leaving) -> LeavingView {
     }
 }
 
-/// Whether the cause of the rejection passes without intervention.
+/// Returns true if the cause of the rejection clears without intervention.
 fn is_transient(rejection: &Rejection) -> bool {
     let Rejection::Immovable { why, .. } = rejection else { return false };
     match **why {

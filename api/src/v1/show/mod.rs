@@ -29,7 +29,7 @@ use berth_model::{
 };
 use berth_scheduler::Fleet;
 
-/// What `berth` calls the owner of an object.
+/// Returns the display name of an object's owner.
 pub fn endpoint_name(fleet: &Fleet, id: EndpointId) -> String {
     if id == EndpointId::SYSTEM {
         return SYSTEM_ENDPOINT.to_owned();
@@ -84,7 +84,7 @@ pub fn explanation(fleet: &Fleet, explanation: &Explanation) -> ExplanationView 
     }
 }
 
-/// A refusal in words, with the names of what it only knows by id.
+/// Formats a refusal, replacing the datastore id with its name.
 fn reason(fleet: &Fleet, refusal: &PlacementRefusal) -> String {
     match refusal {
         PlacementRefusal::DatastoreUnreachable { datastore } => {

@@ -1,4 +1,4 @@
-//! Clusters with their policies, endpoints, images.
+//! Views of clusters, cluster policies, endpoints and images.
 
 use super::{cluster_name, datastore_name, host_name, meta, resources};
 use berth_model::view::{
@@ -129,7 +129,7 @@ pub fn image(fleet: &Fleet, image: &Image) -> ImageView {
     }
 }
 
-/// Each resource that can have a quota, with its usage and its limit.
+/// Returns `(resource, usage, limit)` for each resource that can have a quota.
 pub fn quotas(fleet: &Fleet, id: berth_model::EndpointId) -> [(&'static str, f64, Option<f64>); 7] {
     let (usage, (images, image_bytes)) = (fleet.usage(id), fleet.image_usage(id));
     let endpoint = fleet.endpoint(id);

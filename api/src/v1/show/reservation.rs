@@ -8,7 +8,7 @@ use berth_model::{Bytes, Demand, Explanation, NumaNodes, Placement, Reservation,
 use berth_scheduler::{Fleet, PlacedItem};
 
 pub fn demand(fleet: &Fleet, demand: &Demand) -> DemandView {
-    // Those without a size are volumes, which lie where they are.
+    // Disks without a size are existing volumes, which need no placement.
     let disks = demand.disks.iter().filter(|disk| disk.size > Bytes::ZERO);
     let disks = disks.map(|disk| DiskRequest {
         name: disk.name.clone(),
@@ -41,7 +41,7 @@ pub fn numa_nodes(nodes: NumaNodes) -> Vec<u16> {
     nodes.positions().filter_map(|position| u16::try_from(position).ok()).collect()
 }
 
-/// A place for `wanted`.
+/// Returns the view of a placement that was chosen for the demand `requested`.
 pub fn place(fleet: &Fleet, wanted: &Demand, place: &Placement) -> PlaceView {
     let cluster = fleet.host(place.host).map(|host| cluster_name(fleet, host.cluster));
     let disks = wanted.disks.iter().zip(&place.disks).map(|(disk, datastore)| DiskPlaceView {
@@ -65,7 +65,7 @@ pub fn victim(victim: &Victim) -> VictimView {
     VictimView { kind: kind.to_owned(), id }
 }
 
-/// What was decided of one that asked for `wanted`.
+/// Returns the view of the placement decision for the demand `requested`.
 pub fn decision(
     fleet: &Fleet,
     wanted: &Demand,

@@ -11,7 +11,7 @@ use berth_scheduler_core::fleet::rules::{Broken, Bucket, PlacedSubject};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Breaches of one rule that are told, and of each who breaks it.
+/// Maximum number of violations reported per rule, and of subjects reported per violation.
 const REPORTED_MAX: usize = 100;
 
 pub fn rule(fleet: &Fleet, rule: &Rule, with_status: bool) -> RuleView {
@@ -42,7 +42,7 @@ fn status(fleet: &Fleet, rule: &Rule) -> RuleStatusView {
     }
 }
 
-/// Placed ones that the rule speaks of.
+/// Counts the placed container VMs and the reservations that the rule applies to.
 fn subjects(fleet: &Fleet, rule: &Rule) -> u64 {
     let RuleSpec { selector, each, .. } = &rule.spec;
     let owner = rule.meta.endpoint;
@@ -79,7 +79,8 @@ fn bucket_name(fleet: &Fleet, scope: &Scope, bucket: Bucket) -> String {
     }
 }
 
-/// `zone=a/rack=r17`, as a host of it says.
+/// Formats a fault domain's path, such as `zone=a/rack=r17`, from the facts of a host in the
+/// domain.
 fn domain_name(fleet: &Fleet, scope: &Scope, level: &str, bucket: Bucket) -> String {
     let members = fleet.level(scope).and_then(|level| level.members(bucket));
     let host = members.and_then(|members| members.hosts.iter().next());
@@ -151,7 +152,7 @@ fn scope_name(scope: &Scope) -> String {
     }
 }
 
-/// A rule as a client wrote it; `datastore` finds one by name or id.
+/// Converts a client's rule into a `RuleSpec`. `datastore` resolves a datastore name or id.
 pub fn rule_spec<E>(
     select: Vec<TermView>,
     each: Option<String>,
@@ -197,7 +198,7 @@ pub fn rule_spec<E>(
     Ok(RuleSpec { selector: selector(select), each, strength, kind })
 }
 
-/// The schema lets no other text through.
+/// Parses a scope. Schema validation has already rejected any other string.
 fn scope_of(text: &str) -> Scope {
     match text {
         "host" => Scope::Host,

@@ -64,7 +64,7 @@ pub fn host(fleet: &Fleet, host: &Host) -> HostView {
     }
 }
 
-/// One word for how it stands, and since when.
+/// Returns the name of a host's condition and the time at which the condition started.
 pub fn condition(fleet: &Fleet, host: &Host) -> (&'static str, Option<Timestamp>) {
     match (&host.state, fleet.incident_of(host.id).or(fleet.cut_of(host.id))) {
         (HostState::Connected { .. }, _) if host.maintenance => {
@@ -72,17 +72,19 @@ pub fn condition(fleet: &Fleet, host: &Host) -> (&'static str, Option<Timestamp>
         }
         (_, Some(found)) => (found.finding.name(), Some(found.found_at)),
         (HostState::Connected { since }, None) => ("connected", Some(*since)),
-        // It fell silent before every replica knew incidents.
+        // The host became unresponsive before all replicas supported incidents.
         (HostState::Silent { since }, None) => (Finding::Suspect.name(), Some(*since)),
     }
 }
 
-/// Whether a host is drained and in maintenance, so that it may be powered off without an alert.
+/// Returns true if a host is drained and in maintenance, so that it may be powered off without an
+/// alert.
 pub fn is_drained(fleet: &Fleet, host: &Host) -> bool {
     host.maintenance && fleet.load_of_host(host).placed == 0
 }
 
-/// `troubles` are the fleet's, which one look at every host finds for all datastores.
+/// Returns the view of a datastore. The caller passes `problems` because a single scan of the hosts
+/// finds them for all datastores.
 pub fn datastore(
     fleet: &Fleet,
     datastore: &Datastore,
@@ -106,7 +108,7 @@ pub fn datastore(
     }
 }
 
-/// Every network that a host reaches, by name.
+/// Returns every external network that some host reaches, keyed by name.
 pub fn networks(fleet: &Fleet) -> BTreeMap<String, NetworkView> {
     let mut networks: BTreeMap<String, NetworkView> = BTreeMap::new();
     for host in fleet.hosts() {
@@ -122,7 +124,7 @@ pub fn networks(fleet: &Fleet) -> BTreeMap<String, NetworkView> {
     networks
 }
 
-/// The number of the cluster's hosts in each condition. `connected` is always present.
+/// Counts the cluster's hosts in each condition. `connected` is always present.
 pub fn host_conditions(fleet: &Fleet, cluster: &berth_model::Cluster) -> BTreeMap<String, u64> {
     let mut counts = BTreeMap::from([("connected", 0)]);
     for host in fleet.hosts_of(cluster.id) {

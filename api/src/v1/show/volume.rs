@@ -63,7 +63,7 @@ fn job(job: &VolumeJob) -> VolumeJobView {
     }
 }
 
-/// As requests name it.
+/// Returns the job kind as it is spelled in API requests.
 const fn kind(work: &VolumeWork) -> &'static str {
     match work {
         VolumeWork::Snapshot { .. } => "snapshot",

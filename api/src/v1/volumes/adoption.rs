@@ -21,7 +21,7 @@ use berth_scheduler::Fleet;
 use berth_wire::codec;
 use serde::de::DeserializeOwned;
 
-/// Of what one node may tell of one folder, in bytes.
+/// Maximum size of a node's response for one folder, in bytes.
 const FOUND_MAX: usize = 64 << 20;
 
 pub async fn adopt(call: Call) -> Result<HttpResponse, Problem> {
@@ -34,7 +34,8 @@ pub async fn adopt(call: Call) -> Result<HttpResponse, Problem> {
     let api = &call.api;
     let mut found = search(api, fleet, &store.place).await?;
     let step = |volume: &Volume| format!("adopt {}", volume.id);
-    // What this very request has adopted before is adopted again, which changes nothing.
+    // Keep the volumes that an earlier attempt of this request adopted: adopting them again is a
+    // no-op.
     found.retain(|volume| fleet.volume(volume.id).is_none() || wish.has_done(fleet, &step(volume)));
     if let Some(wanted) = &wanted {
         found = named(found, wanted)?;
@@ -42,7 +43,7 @@ pub async fn adopt(call: Call) -> Result<HttpResponse, Problem> {
     let mut adopted = Vec::new();
     for volume in found {
         let (id, name, this) = (volume.id, volume.name.clone(), step(&volume));
-        // Those before it may have its name.
+        // Use the newest fleet: a volume adopted earlier in this loop may have taken the name.
         let new = record(&newest(api), endpoint.id, &label, volume);
         let create = CommandBody::CreateVolume(Box::new(new));
         wish.submit(api, endpoint.id, &this, create).await.map_err(|problem| Problem {
@@ -62,7 +63,7 @@ pub async fn adopt(call: Call) -> Result<HttpResponse, Problem> {
     Ok(write_response(StatusCode::OK, &list.revision.0, &list))
 }
 
-/// The one that had this name or id.
+/// Selects the volume with the given name or id. Fails if there is no match or several.
 fn named(mut found: Vec<Volume>, wanted: &str) -> Result<Vec<Volume>, Problem> {
     found.retain(|volume| volume.name == wanted || volume.id.to_string() == wanted);
     let ids: Vec<String> = found.iter().map(|volume| volume.id.to_string()).collect();
@@ -81,7 +82,8 @@ fn named(mut found: Vec<Volume>, wanted: &str) -> Result<Vec<Volume>, Problem> {
     }
 }
 
-/// The same volume in this cell. It is nobody's to remove with a container that is not here.
+/// Builds this cell's record of a found volume. The volume is never anonymous, because the
+/// container that would remove it does not exist here.
 fn record(fleet: &Fleet, owner: EndpointId, label: &str, found: Volume) -> NewVolume {
     let other = fleet.volume_named(owner, &found.name).filter(|other| other.id != found.id);
     NewVolume {
@@ -98,7 +100,8 @@ fn record(fleet: &Fleet, owner: EndpointId, label: &str, found: Volume) -> NewVo
     }
 }
 
-/// All volumes in a store's folder, in this cell's words for where that is.
+/// Returns all volumes in a store's folder, with their locations rewritten to this cell's datastore
+/// ids.
 async fn search(api: &Api, fleet: &Fleet, place: &StorePlace) -> Result<Vec<Volume>, Problem> {
     let (datastores, folder): (Vec<&Datastore>, _) = match place {
         StorePlace::Datastore { datastore, folder } => {
@@ -130,7 +133,7 @@ async fn search(api: &Api, fleet: &Fleet, place: &StorePlace) -> Result<Vec<Volu
     Ok(all)
 }
 
-/// What a node finds in one folder, or why none did.
+/// Asks a node for the volumes in one folder. The error is the reason why the search failed.
 pub async fn find(
     api: &Api,
     fleet: &Fleet,
@@ -154,7 +157,7 @@ pub fn is_connected(host: &Host) -> bool {
     matches!(host.state, HostState::Connected { .. })
 }
 
-/// What a node answers in pieces, whole.
+/// Sends `request` to a node, then reassembles and decodes the chunked response.
 pub async fn ask<T: DeserializeOwned>(
     api: &Api,
     host: &Host,

@@ -26,7 +26,7 @@ use berth_model::{
 use berth_scheduler::Fleet;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// One that no other example needs.
+/// Datastore parameter. The example datastore is safe to drain because no other example needs it.
 const NAME: Parameter =
     Parameter::path("datastore", bounds::NAME, "Name or id of a datastore.", "spare");
 
@@ -88,7 +88,8 @@ async fn begin(call: Call) -> Result<HttpResponse, Problem> {
         let detail = "to: must differ from the datastore that is being drained";
         return Err(Problem::new(ProblemKind::Contradiction, detail).at("to"));
     }
-    // Before anything begins: where nobody can look, nobody can say what stays.
+    // Search before changing anything: if no host can search the datastore, the drain cannot report
+    // which objects stay.
     let unknown = unknown(api, fleet, datastore).await?;
     let shut = CommandBody::SetDatastoreMaintenance { datastore: from, maintenance: true };
     wish.submit(api, EndpointId::SYSTEM, "drain", shut).await?;
@@ -119,7 +120,7 @@ async fn begin(call: Call) -> Result<HttpResponse, Problem> {
     Ok(HttpResponse::Ok().json(left(&newest(api), from, &refused, unknown)))
 }
 
-/// Volumes that lie there and are not on their way already.
+/// Returns the volumes on `from` that are neither being moved nor being removed.
 fn to_move(fleet: &Fleet, from: DatastoreId) -> Vec<VolumeId> {
     let here = fleet.volumes().filter(|volume| volume.datastore() == Some(from));
     let stays = here.filter(|volume| {
@@ -129,7 +130,7 @@ fn to_move(fleet: &Fleet, from: DatastoreId) -> Vec<VolumeId> {
     stays.map(|volume| volume.id).collect()
 }
 
-/// Where a volume goes, or why it stays.
+/// Chooses the destination of a volume, or returns the reason why the volume must stay.
 fn destination(
     fleet: &Fleet,
     volume: &Volume,
@@ -147,7 +148,8 @@ fn destination(
     movable(fleet, volume, to).map(|()| to.id)
 }
 
-/// Of the same class, and reached by all hosts that reach `from`.
+/// Picks the emptiest datastore of `from`'s class that has `needed` bytes free and that all hosts
+/// of `from` reach.
 fn with_most_free_space<'a>(
     fleet: &'a Fleet,
     from: &Datastore,
@@ -170,7 +172,8 @@ fn with_most_free_space<'a>(
     })
 }
 
-/// Snapshots of a disk go along only while nobody has it open.
+/// Returns the reason if snapshots block the move: snapshots can move only while no container has
+/// the disk open.
 fn snapshot_blocker(fleet: &Fleet, volume: &Volume) -> Option<String> {
     let holder = fleet.direct_users(volume.id).find(|vm| vm.state.holds_volumes())?;
     let names: Vec<&str> = volume.snapshots.iter().map(|one| one.name.as_str()).collect();
@@ -183,8 +186,8 @@ fn snapshot_blocker(fleet: &Fleet, volume: &Volume) -> Option<String> {
     })
 }
 
-/// All that is there, but for what is being removed and goes by itself; `refused` says why volumes stay that
-/// were to move.
+/// Lists all objects on the datastore, except objects that are being removed. `refused` holds the
+/// reasons why volumes could not be moved.
 fn left(
     fleet: &Fleet,
     datastore: DatastoreId,
@@ -213,13 +216,14 @@ fn left(
     DrainView {
         volumes: volumes.collect(),
         container_vms: vms.map(|vm| full(vm.endpoint(), &vm.name)).collect(),
-        // Several endpoints may have one.
+        // Deduplicate: several endpoints may have the same image.
         images: images.collect::<BTreeSet<String>>().into_iter().collect(),
         unknown,
     }
 }
 
-/// Where a volume goes that has files on the datastore, or why it stays, as far as its record says.
+/// For a volume with files on the datastore, returns its destination or the reason why it stays,
+/// according to its record.
 fn drain_state(
     fleet: &Fleet,
     volume: &Volume,
@@ -228,7 +232,7 @@ fn drain_state(
     let is_here = volume.datastore() == Some(datastore);
     match volume.work() {
         Some(VolumeWork::Move { to }) if is_here => return Some((Some(*to), None)),
-        // It has moved, and its old files are on their way out.
+        // The volume has moved, and its old files are being deleted.
         Some(VolumeWork::Clear { datastore: old, end: _ }) if *old == datastore => {
             return Some((volume.datastore(), None));
         }
@@ -241,7 +245,8 @@ fn drain_state(
     is_here.then(|| (None, failed.or_else(|| snapshot_blocker(fleet, volume))))
 }
 
-/// Volumes on the datastore that no record has there, looked for in the folders of stores and volumes.
+/// Finds the volumes on the datastore that the cell has no record of. Searches the folders of all
+/// stores and volumes.
 async fn unknown(api: &Api, fleet: &Fleet, datastore: &Datastore) -> Result<Vec<String>, Problem> {
     let mut unknown = Vec::new();
     for folder in folders(fleet, datastore) {
@@ -249,7 +254,7 @@ async fn unknown(api: &Api, fleet: &Fleet, datastore: &Datastore) -> Result<Vec<
             let detail = format!("cannot search datastore {}: {reason}", datastore.name);
             Problem::new(ProblemKind::Conflict, detail)
         })?;
-        // Some may have been made since.
+        // Volumes may have been created during the search.
         let newest = newest(api);
         let is_known = |volume: &Volume| {
             let mut places = newest.volume(volume.id).into_iter().flat_map(Volume::charges);

@@ -33,7 +33,7 @@ use berth_scheduler::Fleet;
 const ENDPOINT: Parameter =
     Parameter::path("endpoint", bounds::NAME, "Name or id of an endpoint.", "default");
 
-/// These tell the command from others of a request.
+/// Step names, which distinguish the commands of one request for idempotency.
 const BEGIN: &str = "start volume job";
 const CANCEL: &str = "cancel volume job";
 
@@ -103,13 +103,14 @@ async fn start(call: Call) -> Result<HttpResponse, Problem> {
     let wish = WriteRequest::read(&call);
     let wanted: VolumeJobRequest = call.body()?;
     if matches!(wanted, VolumeJobRequest::Move { .. }) {
-        // Where its volumes lie is not an endpoint's to say.
+        // Only cell operators may move volumes.
         call.caller.may(RequiredAccess::Cell(Access::Operator))?;
     }
     if let VolumeJobRequest::DropBackup { backup, .. } = &wanted
         && !is_manual_backup(backup)
     {
-        // What schedules of the cell keep for an endpoint outlasts a theft of its token.
+        // Only cell operators may drop scheduled backups, so that those backups survive the theft
+        // of a tenant's token.
         call.caller.may(RequiredAccess::Cell(Access::Operator))?;
     }
     let is_unnamed = matches!(
@@ -126,7 +127,8 @@ async fn start(call: Call) -> Result<HttpResponse, Problem> {
         possible(fleet, volume, &work)
             .map_err(|reason| Problem::new(ProblemKind::Conflict, reason))?;
     }
-    // A name that is made up tells the time: sent again, the same request would be another.
+    // A generated name contains the current time, so a retry must not submit again: the command
+    // would differ.
     if !(has_begun && is_unnamed) {
         let start = CommandBody::StartVolumeJob { id, work: Box::new(work) };
         wish.submit(&call.api, owner, BEGIN, start).await?;
@@ -163,10 +165,12 @@ async fn cancel(call: Call) -> Result<HttpResponse, Problem> {
     if let Some(job) = volume.job.as_ref().filter(goes_on) {
         let clears = matches!(job.work, VolumeWork::Clear { .. });
         if clears || matches!(job.work, VolumeWork::Move { .. }) {
-            // Who may not begin a move may not keep a datastore from being emptied either.
+            // Cancelling a move needs the same access as starting one, or a tenant could block a
+            // datastore drain.
             call.caller.may(RequiredAccess::Cell(Access::Operator))?;
         }
-        // The fleet ends no clean-up for an endpoint: a moment ago it was the move, and that was meant.
+        // Cancel a cleanup as `SYSTEM`. The fleet does not let an endpoint cancel a cleanup, since
+        // such a cancellation was aimed at the preceding move.
         let by = if clears { EndpointId::SYSTEM } else { owner };
         let report = Box::new(JobReport { state: JobState::Cancelled, snapshots: None });
         let tell = CommandBody::TellVolumeJob { id, since: job.since, report };
@@ -202,7 +206,7 @@ async fn backups(call: Call) -> Result<HttpResponse, Problem> {
     Ok(HttpResponse::Ok().json(&list))
 }
 
-/// Whether there is a host that can do it; else what is in the way.
+/// Checks that some host can run the job. The error is the reason why no host can.
 fn possible(fleet: &Fleet, volume: &Volume, work: &VolumeWork) -> Result<(), String> {
     match work {
         VolumeWork::Move { to } => match fleet.datastore(*to) {
@@ -228,7 +232,7 @@ fn possible(fleet: &Fleet, volume: &Volume, work: &VolumeWork) -> Result<(), Str
 /// writer's host if there is a writer. Afterwards, each container VM of the volume must still have
 /// a host that reaches all of its disks.
 pub fn movable(fleet: &Fleet, volume: &Volume, to: &Datastore) -> Result<(), String> {
-    // What is on NFS the fleet refuses.
+    // The fleet itself refuses to move an NFS volume.
     let Some(from) = volume.datastore().and_then(|id| fleet.datastore(id)) else { return Ok(()) };
     if from.hosts.is_disjoint(&to.hosts) {
         return Err(format!(
@@ -261,7 +265,7 @@ pub fn movable(fleet: &Fleet, volume: &Volume, to: &Datastore) -> Result<(), Str
     Ok(())
 }
 
-/// The other disks of a container VM, and where each lies.
+/// Returns the name and datastore of each disk of `vm` other than `volume`.
 fn other_disks<'a>(
     fleet: &'a Fleet,
     vm: &ContainerVm,
@@ -290,7 +294,7 @@ fn storable(fleet: &Fleet, volume: &Volume, store: &str) -> Result<(), String> {
     reachable(fleet, volume, store)
 }
 
-/// Whether a host has both the backup store and the volume's datastore.
+/// Checks that some connected host has both the backup store and the volume's datastore.
 fn reachable(fleet: &Fleet, volume: &Volume, store: &str) -> Result<(), String> {
     let mut hosts = hosts_with(fleet, store).peekable();
     if hosts.peek().is_none() {
@@ -307,7 +311,7 @@ fn reachable(fleet: &Fleet, volume: &Volume, store: &str) -> Result<(), String> 
     }
 }
 
-/// Who writes the volume, and on which host.
+/// Returns the container VM that has the volume mounted writable, and its host.
 fn writer<'a>(fleet: &'a Fleet, volume: &Volume) -> Option<(&'a ContainerVm, &'a Host)> {
     fleet.direct_users(volume.id).find_map(|vm| {
         let (host, _) = vm.state.charged()?;

@@ -28,7 +28,7 @@ const PATTERN: &str = "^([A-Za-z0-9][A-Za-z0-9_.-]*/)?[A-Za-z0-9][A-Za-z0-9_.-]*
 const SUMMARY: &str = "Id, name, or `endpoint/name` where the name is not unique.";
 
 const NAME: Parameter = Parameter::path("volume", PATTERN, SUMMARY, "data");
-/// One that nobody mounts, so that the example can be tried.
+/// Volume parameter whose example no container mounts, so that the example `DELETE` succeeds.
 const SPARE: Parameter = Parameter::path("volume", PATTERN, SUMMARY, "spare");
 
 const ONE: ResponseSpec = ResponseSpec {
@@ -150,7 +150,7 @@ pub const OPERATIONS: &[Operation] = &[
         verb: HttpMethod::Delete,
         path: "/v1/volumes/{volume}",
         id: "forgetVolume",
-        // Its disk is charged to nobody afterwards, so this is not the endpoint's own to do.
+        // Cell operators only: a forgotten volume's disk stops counting against any quota.
         needs: RequiredAccess::Cell(Access::Operator),
         tag: "volumes",
         summary: "Forget a volume that no container mounts. Its files are kept and can be adopted.",
@@ -203,7 +203,7 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
     let reading = reading(&call).await?;
     let fleet = &reading.fleet;
     let volume = lookup::volume(&call.caller, fleet, call.path("volume"))?;
-    // Who mounts it changes with container VMs, so the fleet's revision is the resource's.
+    // The view lists the container VMs that mount the volume, so the ETag is the fleet's revision.
     let etag = revision(fleet, fleet.index());
     Ok(read_response(&call, &reading, &etag.0, &show::volume(fleet, volume)))
 }
@@ -227,7 +227,8 @@ async fn patch(call: Call) -> Result<HttpResponse, Problem> {
             return Err(Problem::new(ProblemKind::Contradiction, detail));
         }
         (None, Some(labels)) => ("label volume", CommandBody::LabelVolume { id, labels }),
-        // Its schema lets neither through: one could be done, and the other refused.
+        // The schema already rejects both cases. With both fields, one change could succeed and the
+        // other fail.
         (Some(_), Some(_)) | (None, None) => {
             let detail = "specify exactly one of size_bytes and labels";
             return Err(Problem::new(ProblemKind::Contradiction, detail));

@@ -1,8 +1,9 @@
-//! Refuses the lossy conversions of the `config` crate, which reads `true` and `1.4` as the number 1, and 5
-//! as `true`.
+//! Rejects the lossy conversions of the `config` crate, which reads `true` and `1.4` as the number
+//! 1, and 5 as `true`.
 //!
-//! The crate has no strict mode, and strings from the environment do need converting. So each doubtful value is
-//! replaced in turn by a word, and the error that follows says which type its key has.
+//! The crate has no strict mode, and strings from the environment do need converting. So each
+//! suspect value is replaced in turn by a probe string, and the resulting error reveals the type of
+//! its key.
 
 use config::{ConfigError, Value, ValueKind};
 use serde::de::DeserializeOwned;
@@ -38,7 +39,7 @@ pub fn check<C: DeserializeOwned>(root: &Value) -> Result<(), String> {
     Ok(())
 }
 
-/// In the order of their keys.
+/// Returns all scalar values with their dotted keys, sorted by key.
 fn leaves(value: &mut Value, key: String) -> Vec<(String, &mut Value)> {
     if !matches!(value.kind, ValueKind::Table(_) | ValueKind::Array(_)) {
         return vec![(key, value)];
@@ -65,7 +66,7 @@ fn leaves(value: &mut Value, key: String) -> Vec<(String, &mut Value)> {
     found
 }
 
-/// The types that the crate would convert this value to, although it is not of them.
+/// Returns the types to which the `config` crate would convert this value lossily.
 fn lossy_types(kind: &ValueKind) -> &'static [&'static str] {
     const TRUTHS: [&str; 6] = ["true", "on", "yes", "false", "off", "no"];
     match kind {

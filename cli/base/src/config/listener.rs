@@ -7,8 +7,8 @@ use std::net::SocketAddr;
 #[serde(deny_unknown_fields)]
 pub struct ListenerSection {
     pub listen: SocketAddr,
-    /// Speak TLS, and demand a token or a certificate. If absent: no on loopback, yes elsewhere;
-    /// `false` elsewhere is refused.
+    /// Serve TLS and require a token or a client certificate. Defaults to false on loopback and to
+    /// true elsewhere. `false` is refused on any address but loopback.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls: Option<bool>,
 }
@@ -18,7 +18,8 @@ impl ListenerSection {
         Self { listen, tls: None }
     }
 
-    /// What the API takes; `key` is the section in the file, for the message.
+    /// Converts the section into a validated API listener. `key` is the section's name, for error
+    /// messages.
     pub fn listener(&self, key: &str) -> Result<berth_api::Listener, String> {
         let tls = self.tls.unwrap_or(!self.listen.ip().is_loopback());
         let listener = berth_api::Listener { address: self.listen, tls };

@@ -29,10 +29,10 @@ use serde::de::DeserializeOwned;
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 
-/// Before a section name in the environment.
+/// Prefix of the environment variables that set configuration keys.
 pub const ENVIRONMENT_PREFIX: &str = "BERTH__";
 
-/// Why a process has no configuration to start with.
+/// An error in loading a configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     #[error("{path} is not a valid {role} configuration")]
@@ -67,7 +67,7 @@ impl Role {
         }
     }
 
-    /// A minimal configuration, with every optional key in a comment.
+    /// Returns a minimal configuration with every optional key commented out.
     pub const fn example(self) -> &'static str {
         match self {
             Role::Scheduler => include_str!("examples/scheduler.toml"),
@@ -94,24 +94,25 @@ impl std::fmt::Display for Role {
     }
 }
 
-/// A configuration of one role.
+/// The configuration of one role.
 pub trait Configuration: DeserializeOwned {
     const ROLE: Role;
 
-    /// What serde cannot say: rules between keys. The answer names the key and what to do.
+    /// Checks the constraints between keys, which serde cannot express. The error names the key and
+    /// the fix.
     fn validate(&self) -> Result<(), String>;
 }
 
 /// Reads a configuration from file, environment and `overrides`, and validates it.
 pub fn load<C: Configuration>(file: &Path, overrides: &[String]) -> Result<C, ConfigError> {
-    // Not `std::env::vars`: that panics on a variable that is not UTF-8 and none of our business.
+    // `std::env::vars` would panic on any unrelated variable that is not UTF-8.
     let environment = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
         .collect();
     load_from::<C>(file, environment, overrides)
 }
 
-/// Reads the text that is to be stored in `file`.
+/// Parses and validates `text` as the future content of `file`, without environment or overrides.
 pub fn parse<C: Configuration>(file: &Path, text: &str) -> Result<C, ConfigError> {
     read_from(file, config::File::from_str(text, config::FileFormat::Toml), HashMap::new(), &[])
 }

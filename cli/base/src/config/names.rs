@@ -5,10 +5,10 @@ use super::Role;
 use config::{Value, ValueKind};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs as _};
 
-/// Debian's `/etc/hosts` gives the machine's own name this address.
+/// The address to which Debian's `/etc/hosts` maps the machine's own host name.
 const OWN_NAME: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 1, 1));
 
-/// `HOST:PORT`; of several addresses, an IPv4 one beyond loopback is preferred.
+/// Resolves `HOST:PORT`. Among several addresses, prefers non-loopback, then IPv4.
 pub fn address(text: &str) -> Result<SocketAddr, String> {
     if let Ok(address) = text.parse() {
         return Ok(address);
@@ -18,7 +18,7 @@ pub fn address(text: &str) -> Result<SocketAddr, String> {
     Ok(SocketAddr::new(ip(host)?, port))
 }
 
-/// An address or a host name.
+/// Parses an IP address or resolves a host name.
 pub fn ip(host: &str) -> Result<IpAddr, String> {
     let best = all(host)?.into_iter().min_by_key(|ip| (ip.is_loopback(), ip.is_ipv6()));
     match best {
@@ -43,7 +43,7 @@ fn all(host: &str) -> Result<Vec<IpAddr>, String> {
     Ok(found.map(|address| address.ip()).collect())
 }
 
-/// Replaces the names in a configuration.
+/// Replaces the host names in a configuration with addresses.
 pub(super) fn resolve(role: Role, root: &mut Value) -> Result<(), String> {
     let keys: &[&str] = match role {
         Role::Scheduler => &[
@@ -60,7 +60,8 @@ pub(super) fn resolve(role: Role, root: &mut Value) -> Result<(), String> {
     };
     for key in keys {
         let Some(value) = find(root, key) else { continue };
-        // One scheduler tells a node of all others, so one that is gone must not keep it from starting.
+        // A node learns all schedulers from any one of them, so an unresolvable scheduler must not
+        // prevent its start.
         replace(value, *key == "schedulers").map_err(|reason| format!("{key}: {reason}"))?;
     }
     if let Some(Value { kind: ValueKind::Array(items), .. }) = find(root, "closed") {
@@ -84,7 +85,8 @@ fn find<'a>(root: &'a mut Value, key: &str) -> Option<&'a mut Value> {
     })
 }
 
-/// Of one address, or of a table of them.
+/// Resolves one address, or a table of addresses. With `one_is_enough`, skips unresolvable names as
+/// long as an entry remains.
 fn replace(value: &mut Value, one_is_enough: bool) -> Result<(), String> {
     if let ValueKind::String(text) = &mut value.kind {
         *text = address(text)?.to_string();

@@ -23,7 +23,8 @@ fn the_configuration_reference_is_current() {
     expect_test::expect_file!["../../../../docs/reference/configuration.md"].assert_eq(&page);
 }
 
-/// A comment starts with `# `. An optional key or table is commented out with a bare `#`.
+/// Renders a role's example file as Markdown. In the file, a comment starts with `# `, and an
+/// optional key or table is commented out with a bare `#`.
 fn section(role: Role) -> String {
     let (mut text, mut comment, mut in_table) = (String::new(), Vec::new(), false);
     for line in role.example().lines() {

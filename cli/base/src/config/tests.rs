@@ -1,4 +1,4 @@
-//! Every way into a configuration, and every way to be refused.
+//! Tests of all configuration sources and validation errors.
 
 use super::*;
 use std::io::Write;
@@ -21,7 +21,7 @@ fn read<C: Configuration>(
         .map_err(|error| format!("{:#}", anyhow::Error::from(error)))
 }
 
-/// The example with its optional keys.
+/// Returns the role's example with its optional keys uncommented.
 fn full(role: Role) -> String {
     fn line(line: &str) -> &str {
         line.strip_prefix('#').filter(|rest| !rest.starts_with(' ')).unwrap_or(line)
@@ -46,7 +46,7 @@ fn every_example_is_valid_as_printed_and_names_nothing_outside_the_machine() {
     }
 }
 
-/// The example is the documentation of the keys: none may be missing from it.
+/// The examples document the keys, so no key may be missing from them.
 #[test]
 fn every_key_stands_in_its_example() {
     fn keys(prefix: &str, value: &toml::Value, found: &mut std::collections::BTreeSet<String>) {

@@ -3,15 +3,15 @@
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 
-/// PEM files of the cell's authority; `berth ca issue` makes them.
+/// PEM files issued by the cell's CA. `berth ca issue` creates them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TlsSection {
-    /// Certificate of the cell's authority.
+    /// The cell's CA certificate.
     pub ca: PathBuf,
-    /// Certificate of this process; role and id are in its `berth://` name.
+    /// This process's certificate. Its `berth://` name contains the role and id.
     pub certificate: PathBuf,
-    /// Its private key.
+    /// The private key of `certificate`.
     pub key: PathBuf,
 }
 

@@ -1,4 +1,4 @@
-//! Where volumes of a datastore go, and that whatever stays is told.
+//! Tests that a datastore drain chooses valid destinations and reports every object that stays.
 
 use super::*;
 use crate::translate::container::spec::{self, ContainerOptions, PlacementScope};
@@ -17,7 +17,7 @@ use std::net::SocketAddr;
 const OWNER: EndpointId = EndpointId::from_bytes([1; 16]);
 const IMAGE: ImageId = ImageId::from_bytes([1; 32]);
 
-/// Each begins with another letter.
+/// Derives a datastore id from the first letter of `name`, which must be unique.
 fn store(name: &str) -> DatastoreId {
     DatastoreId::from_bytes([name.as_bytes()[0]; 16])
 }
@@ -54,7 +54,7 @@ fn facts(n: u8, datastores: &str) -> HostFacts {
 struct Cell(Fleet);
 
 impl Cell {
-    /// Two hosts reach `old`, and a third one only `far`.
+    /// Creates a cell in which two hosts reach datastore `old` and a third host reaches only `far`.
     fn new() -> Cell {
         let mut cell = Cell(Fleet::default());
         let bootstrap = Bootstrap {
@@ -88,7 +88,7 @@ impl Cell {
         self.0.apply(index, Timestamp(index), command).unwrap()
     }
 
-    /// `data-n`, of 10 GiB on `old`.
+    /// Creates the 10 GiB volume `data-<n>` on `old`.
     fn volume(&mut self, n: u8, snapshots: &[&str]) {
         let taken =
             |name: &&str| VolumeSnapshot { name: (*name).to_owned(), taken_at: Timestamp(1) };
@@ -107,7 +107,8 @@ impl Cell {
         self.apply(OWNER, CommandBody::CreateVolume(Box::new(new)));
     }
 
-    /// `db-n` mounts `data-n`; its own disk is on `datastore`. It waits for a host.
+    /// Creates container `db-<n>`, which mounts `data-<n>`, has its delta disk on `datastore` and
+    /// is waiting for a host.
     fn container(&mut self, n: u8, datastore: &str) {
         let image = NewImage {
             id: IMAGE,
@@ -153,7 +154,7 @@ impl Cell {
         self.apply(OWNER, CommandBody::StartContainer { id });
     }
 
-    /// Of what is being done to `data-n`.
+    /// Reports the state of the job on volume `data-<n>`.
     fn tell(&mut self, n: u8, state: JobState) {
         let id = volume_id(n);
         let since = self.0.volume(id).unwrap().job.as_ref().unwrap().since;
@@ -174,7 +175,7 @@ impl Cell {
 fn a_volume_goes_where_all_hosts_of_before_reach_it() {
     let mut cell = Cell::new();
     cell.volume(1, &[]);
-    // `near` has more room, and one host less.
+    // `near` has more free space, but one of the hosts cannot reach it.
     assert_eq!(cell.destination(1, None), Ok(store("wide")));
     assert_eq!(cell.destination(1, Some("near")), Ok(store("near")));
     let (datastore, maintenance) = (store("wide"), true);
@@ -224,7 +225,8 @@ fn each_kind_of_thing_that_is_left_is_named() {
     assert_eq!(view.container_vms, ["default/db-1"]);
     assert_eq!(view.images, ["busybox:latest"]);
 
-    // Another does not arrive, and this one has old files until they are deleted.
+    // The move of `data-3` fails. `data-2` has moved, but is listed until its old files are
+    // deleted.
     cell.apply(OWNER, start(3));
     cell.tell(2, JobState::Done { note: String::new() });
     cell.tell(3, JobState::Failed { why: "the disk is full".to_owned() });
