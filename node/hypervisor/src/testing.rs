@@ -3,7 +3,7 @@
 use berth_model::container::NetworkMode;
 use berth_model::{Bytes, ContainerSpec, Demand, ImageId, MilliCpus};
 
-/// The spec of a container VM whose simulated guest plays `script`.
+/// Returns the spec of a container VM whose simulated guest runs `script`.
 pub fn scripted(script: &str) -> ContainerSpec {
     ContainerSpec {
         image: ImageId::from_bytes([1; 32]),

@@ -19,32 +19,34 @@ use std::collections::BTreeMap;
 use std::io::{self, Read};
 use std::sync::Arc;
 
-/// Bound of a manifest, an index or a config in bytes.
+/// Maximum size of a manifest, index or config, in bytes.
 const DOCUMENT_MAX: u64 = 4 << 20;
-/// Bound of all that are read of one archive, in bytes: manifests may name one again and again.
+/// Maximum total bytes of documents read from one archive. Manifests may reference the same
+/// document repeatedly.
 const DOCUMENTS_MAX: u64 = 64 << 20;
-/// How far aliases and nested indexes are followed.
+/// Maximum depth to which aliases and nested indexes are followed.
 pub(super) const DEPTH_MAX: usize = 8;
-/// A tar is at least this long.
+/// Tar block size, and so the minimum size of a tar file.
 const BLOCK: u64 = 512;
 
 pub(super) enum Member {
     Document(SpoolSection),
-    /// By its number in [`Archive::layers`].
+    /// Index into [`Archive::layers`].
     Layer(usize),
     Alias(String),
 }
 
 pub struct Archive {
     pub(super) members: BTreeMap<String, Member>,
-    /// What came of members that looked like layers.
+    /// The result of reading each member that looked like a layer.
     layers: Vec<Result<Arc<ReadLayer>, LoadError>>,
-    /// Bytes of documents that were read.
+    /// Total bytes of documents read so far.
     read: Cell<u64>,
 }
 
 impl Archive {
-    /// All of it, packed or not. `limit` bounds what it and each layer unpack to, in bytes.
+    /// Reads a whole archive, which may be compressed. `limit` bounds the uncompressed size of the
+    /// archive and of each layer, in bytes.
     pub fn read(
         mut from: impl Read + Send,
         limit: u64,
@@ -60,7 +62,8 @@ impl Archive {
         let mut bounded = Bounded { source, left: limit, over: false, damage: None };
         let read = Archive::members(&mut bounded, limit, disk, watcher);
         if packed || read.is_ok() {
-            // To its end, where its packing says whether all of it was right. Damage is told below.
+            // Read to the end, so that the decompressor verifies its checksum. Errors are reported
+            // below.
             let _ = io::copy(&mut bounded, &mut io::sink());
         }
         match bounded.damage {
@@ -92,7 +95,7 @@ impl Archive {
             let member = match entry.kind {
                 TarKind::File => {
                     let mut start = Vec::new();
-                    // Should it end early, the next header is not where it should be.
+                    // Ignore errors: a truncated member is detected when the next header is read.
                     let _ = stream.by_ref().take(4).read_to_end(&mut start);
                     let layer = may_be_layer(&start, entry.size);
                     let content = io::Cursor::new(start).chain(&mut stream);
@@ -131,7 +134,8 @@ impl Archive {
         Ok(Archive { members, layers, read: Cell::new(0) })
     }
 
-    /// A layer of a candidate. Each can fail once: with it fails the image, and the load.
+    /// Returns a layer of a candidate image. A layer's error is returned only once, because it
+    /// fails the image and the whole load.
     pub fn layer(
         &mut self,
         name: &str,
@@ -142,7 +146,7 @@ impl Archive {
         let missing = || LoadError::Missing(name.to_owned());
         let number = match self.member(name)? {
             Member::Layer(number) => *number,
-            // It looked like a document.
+            // The member was mistaken for a document.
             Member::Document(section) => {
                 let label =
                     LayerLabel { name: name.to_owned(), short: name.chars().take(12).collect() };
@@ -157,14 +161,14 @@ impl Archive {
         }
     }
 
-    /// As if a member were not there.
+    /// Removes a member, to simulate an incomplete archive.
     #[cfg(test)]
     pub fn without(mut self, name: &str) -> Archive {
         self.members.remove(name);
         self
     }
 
-    /// All of a member that is no layer.
+    /// Returns the contents of a member that is not a layer.
     pub(super) fn document(&self, name: &str) -> Result<Vec<u8>, LoadError> {
         let refuse = |reason| LoadError::Document { what: name.to_owned(), reason };
         let Member::Document(section) = self.member(name)? else {
@@ -173,7 +177,7 @@ impl Archive {
         if section.len() > DOCUMENT_MAX {
             return Err(refuse(format!("is larger than {} MiB", DOCUMENT_MAX >> 20)));
         }
-        // One that is empty takes its time too.
+        // Charge at least one block, because reading an empty document takes time too.
         self.read.set(self.read.get() + section.len().max(BLOCK));
         if self.read.get() > DOCUMENTS_MAX {
             return Err(refuse("is referenced too many times".to_owned()));
@@ -186,7 +190,7 @@ impl Archive {
         Ok(document)
     }
 
-    /// What a name leads to, which is no alias.
+    /// Returns the member `name`, following aliases.
     pub(super) fn member(&self, name: &str) -> Result<&Member, LoadError> {
         let mut found = normal("", name);
         for _ in 0..DEPTH_MAX {
@@ -200,15 +204,15 @@ impl Archive {
     }
 }
 
-/// By the first bytes of a member and its size: documents are JSON, and some are words. What is taken for
-/// a document can still be read as a layer, but not the other way round.
+/// Guesses from a member's first bytes and size whether it is a layer. Documents are JSON or short
+/// text. A member mistaken for a document can still be read as a layer, but not the reverse.
 fn may_be_layer(start: &[u8], size: u64) -> bool {
     let packed = CompressionFormat::of(start) != CompressionFormat::Plain;
     let json = start.trim_ascii_start().first().is_none_or(|first| b"{[".contains(first));
     packed || (size >= BLOCK && !json)
 }
 
-/// Remembers what stopped it.
+/// A reader with a size limit that records why it stopped.
 struct Bounded<R> {
     source: R,
     left: u64,
@@ -239,7 +243,8 @@ impl<R: Read> Read for Bounded<R> {
     }
 }
 
-/// A member's name with `.`, `..` and double slashes taken out; members never leave the archive.
+/// Normalizes a member's path by resolving `.`, `..` and double slashes. The result never escapes
+/// the archive's root.
 fn normal(directory: &str, name: &str) -> String {
     let mut parts: Vec<&str> = Vec::new();
     for part in directory.split('/').chain(name.split('/')) {

@@ -42,8 +42,8 @@ pub struct BaseDiskRecord {
     pub size: u64,
 }
 
-/// What is known of an image whose base disk is on the datastore already. One that is found is needed
-/// again, whatever was thought of it.
+/// Returns the record of an image whose base disk is already on the datastore. Also marks the image
+/// as in use, which cancels a pending garbage collection.
 pub fn find(datastore: &Datastore, image: ImageId) -> Option<BaseDiskRecord> {
     let directory = datastore.image(image);
     super::collect::keep(&directory);
@@ -53,7 +53,7 @@ pub fn find(datastore: &Datastore, image: ImageId) -> Option<BaseDiskRecord> {
     whole.then_some(record)
 }
 
-/// The config document of an image that is on the datastore.
+/// Returns the config document of an image that is on the datastore.
 pub fn document(datastore: &Datastore, image: ImageId) -> io::Result<Vec<u8>> {
     read_bounded(&datastore.image(image).join(CONFIG))
 }
@@ -64,7 +64,8 @@ pub struct BaseDiskBuilder {
     pub host: HostId,
     draft: StagingDirectory,
     area: DataArea,
-    /// Entries of all its layers, and bytes of their words.
+    /// Number of entries in all layers. The next field counts the bytes of their paths, link
+    /// targets and extended attributes.
     entries: AtomicUsize,
     words: AtomicUsize,
 }
@@ -81,7 +82,7 @@ impl BaseDiskBuilder {
         Ok(BaseDiskBuilder { datastore, host, draft, area, entries, words })
     }
 
-    /// One whose data goes elsewhere.
+    /// Creates a builder that writes its data to `file`.
     #[cfg(test)]
     pub fn on(
         datastore: Arc<Datastore>,
@@ -92,7 +93,7 @@ impl BaseDiskBuilder {
         Ok(BaseDiskBuilder { area, ..BaseDiskBuilder::create(datastore, host)? })
     }
 
-    /// Counts an entry of a layer: all of them are held in memory until the disk is made.
+    /// Counts a layer entry against the limits. All entries stay in memory until the disk is built.
     pub fn hold(&self, entry: &TarEntry) -> Result<(), TreeError> {
         let words = entry.words();
         let entries = self.entries.fetch_add(1, Ordering::Relaxed);
@@ -101,12 +102,13 @@ impl BaseDiskBuilder {
         if fits { Ok(()) } else { Err(TreeError::TooMany) }
     }
 
-    /// Takes the data of one file. Many may do so at once.
+    /// Stores the data of one file. May be called concurrently.
     pub fn store(&self, data: &mut impl Read, size: u64) -> Result<Extent, StoreError> {
         if size == 0 { Ok(Extent::default()) } else { self.area.store(data, size) }
     }
 
-    /// Makes it the disk of this image. Only for layers whose data it has, all of them.
+    /// Completes the disk as the base disk of this image. The data of all the image's layers must
+    /// already be stored in it.
     pub fn finish(
         &self,
         described: &ParsedImageConfig,
@@ -123,7 +125,7 @@ impl BaseDiskBuilder {
             .map_err(|error| spool_error(&self.datastore, error))
     }
 
-    /// Puts it in place. Its layers must be there before.
+    /// Moves the disk to its final location. The image's layers must be published first.
     pub fn publish(&self, image: ImageId) -> io::Result<()> {
         let place = self.datastore.image(image);
         let is_whole = || find(&self.datastore, image).is_some();

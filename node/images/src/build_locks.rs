@@ -15,12 +15,12 @@ pub type BuildKey = (DatastoreId, ImageId, Option<EndpointId>);
 pub struct BuildLocks {
     images: Mutex<BTreeSet<BuildKey>>,
     ended: Condvar,
-    /// The same, for those who wait without a thread.
+    /// Async counterpart of the `ended` condition variable.
     heard: Notify,
 }
 
 impl BuildLocks {
-    /// Waits until nobody else makes this image.
+    /// Blocks until no other build of this image is in progress, and takes its lock.
     pub fn turn(
         self: &Arc<Self>,
         image: BuildKey,
@@ -29,19 +29,19 @@ impl BuildLocks {
         let mut images = self.images.lock().unwrap_or_else(PoisonError::into_inner);
         while !images.insert(image) {
             watcher.go_on()?;
-            // Woken now and then to see whether the client is still there.
+            // Wake up periodically to check whether the client has disconnected.
             let waited = self.ended.wait_timeout(images, Duration::from_millis(200));
             images = waited.unwrap_or_else(PoisonError::into_inner).0;
         }
         Ok(BuildGuard { in_work: self.clone(), image })
     }
 
-    /// As [`Self::turn`], for those who may not block.
+    /// Async version of [`Self::lock`].
     pub async fn turn_without_a_thread(self: &Arc<Self>, image: BuildKey) -> BuildGuard {
         loop {
             let ended = self.heard.notified();
             tokio::pin!(ended);
-            // From here on, so that no end is missed.
+            // Register before checking the set, so that no notification is missed.
             ended.as_mut().enable();
             if self.images.lock().unwrap_or_else(PoisonError::into_inner).insert(image) {
                 return BuildGuard { in_work: self.clone(), image };

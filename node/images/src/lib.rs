@@ -69,7 +69,8 @@ use std::sync::Arc;
 use tokio::sync::{Semaphore, mpsc};
 use watcher::{CancelOnDrop, LoadObserver};
 
-/// Why an archive, or an image in it, was refused. The text goes to the client, causes included.
+/// The reason an archive or one of its images was rejected. The message and its causes are sent to
+/// the client.
 #[derive(Debug, thiserror::Error)]
 pub enum LoadError {
     #[error("the file is not an image archive")]
@@ -124,7 +125,7 @@ pub enum LoadError {
     Io { what: String, source: io::Error },
 }
 
-/// How a load goes on: `layer` is the short digest of a layer.
+/// Progress of an image load. `layer` is the short digest of a layer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Progress {
     pub layer: String,
@@ -139,7 +140,7 @@ pub struct ArchiveOutcome {
     pub failure: Option<LoadError>,
 }
 
-/// Turns archives into base disks. Clones share their bounds.
+/// Turns archives into base disks. Clones share the same concurrency limits.
 #[derive(Clone)]
 pub struct Loader {
     inner: Arc<Inner>,
@@ -147,13 +148,13 @@ pub struct Loader {
 
 struct Inner {
     host: HostId,
-    /// Bytes of one archive.
+    /// Maximum size of one archive, in bytes.
     limit: u64,
     slots: Arc<Semaphore>,
-    /// Pulls have slots of their own: archives of one tenant do not keep them waiting.
+    /// Pulls have separate slots, so that a tenant's archive loads cannot block them.
     pull_slots: Semaphore,
     in_work: Arc<BuildLocks>,
-    /// Images that come from other datastores.
+    /// Locks for images that are being copied from other datastores.
     in_copy: Arc<BuildLocks>,
     registries: Registries,
     recent: RecentPulls,
@@ -176,7 +177,7 @@ impl Loader {
         Loader { inner: Arc::new(inner) }
     }
 
-    /// One's own turn to copy this image to this datastore.
+    /// Waits for the exclusive right to copy `image` to `datastore`.
     pub async fn turn_to_bring(&self, datastore: DatastoreId, image: ImageId) -> BuildGuard {
         self.inner.in_copy.turn_without_a_thread((datastore, image, None)).await
     }
@@ -185,7 +186,7 @@ impl Loader {
         &self.inner.registries
     }
 
-    /// An archive that is about to come in.
+    /// Starts receiving an archive.
     pub async fn begin(&self, shelf: TenantImageView) -> Result<IncomingArchive, LoadError> {
         let (on, host, limit) = (shelf.datastore.clone(), self.inner.host, self.inner.limit);
         let intake = Intake::begin(move |feed, watcher| {
@@ -216,7 +217,7 @@ impl IncomingArchive {
         Ok(self)
     }
 
-    /// As [`Self::finish_each`], for all of them at once.
+    /// Like [`Self::finish_each`], but returns all images together.
     pub async fn finish(self, progress: mpsc::Sender<Progress>) -> ArchiveOutcome {
         let (made, mut images) = mpsc::unbounded_channel();
         let failure = self.finish_each(progress, made).await.err();
@@ -227,9 +228,10 @@ impl IncomingArchive {
         ArchiveOutcome { loaded, failure }
     }
 
-    /// All of it came: completes the base disks. Hands on each image as soon as it is whole, since what
-    /// nobody has recorded is collected after a while, and waits for nobody to take it. Progress that nobody
-    /// takes in time is left out. Dropping the future cancels the work.
+    /// Completes the base disks after the whole archive has been received. Sends each image without
+    /// blocking as soon as it is complete, because unrecorded images are eventually
+    /// garbage-collected. Progress updates are dropped if the receiver is slow. Dropping the future
+    /// cancels the work.
     pub async fn finish_each(
         self,
         progress: mpsc::Sender<Progress>,
@@ -247,7 +249,7 @@ impl IncomingArchive {
         let watcher = LoadObserver::new(progress, cancelled.flag.clone());
         let work = inner.clone();
         let loaded = blocking(move || {
-            // Free with the end of the work, however slowly its client hears of it.
+            // Release the slot when the work ends, however slowly the client reads the result.
             let _slot = slot;
             work.load(&shelf, archive, disk, &watcher, &made)
         })
@@ -283,7 +285,8 @@ impl Inner {
         watcher: &LoadObserver,
         made: &mpsc::UnboundedSender<LoadedImage>,
     ) -> Result<(), LoadError> {
-        // It has the data of every layer in the archive, and can become the disk of one image.
+        // `disk` holds the data of every layer in the archive, and can become the base disk of only
+        // one image.
         let mut disk = Some(disk);
         for candidate in archive.candidates()? {
             let image = self.make(shelf, candidate, &mut archive, &mut disk, watcher)?;
@@ -316,7 +319,8 @@ impl Inner {
                     if !fresh {
                         return Ok(layer);
                     }
-                    // Its data is in the disk of the image before.
+                    // The layer's data went into an earlier image's base disk, so read the layer
+                    // again.
                     layer.reread(limit, &disk, watcher).map(Arc::new)
                 };
                 let layers = layers::each_once(names, layer)?;
@@ -327,8 +331,8 @@ impl Inner {
     }
 }
 
-/// Puts an image on the datastore that is not there, or not all of it. The data of its layers, lowest
-/// first, is in `disk`.
+/// Publishes an image that is missing or incomplete on the datastore. `layers` are ordered lowest
+/// first, and their data is in `disk`.
 fn assemble(
     shelf: &TenantImageView,
     described: &ParsedImageConfig,
@@ -359,7 +363,7 @@ fn assemble(
     if missing {
         disk.finish(described, &flattened)?;
     }
-    // The image last: what it names must be there.
+    // Publish the image last, because the layers that it refers to must exist.
     layers::publish(datastore, &layers)
         .and_then(|()| if missing { disk.publish(described.id) } else { Ok(()) })
         .map_err(|error| spool::spool_error(datastore, error))?;

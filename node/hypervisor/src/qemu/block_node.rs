@@ -14,12 +14,14 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Between two looks at what is ending.
+/// Polling interval while waiting for an export, job or node to end.
 const PAUSE: Duration = Duration::from_millis(10);
-/// So often something is told to end; what is ending already refuses that.
+/// Maximum number of commands that [`end`] sends. QEMU rejects the command while a shutdown is
+/// already in progress.
 const ROUNDS_MAX: u32 = 1000;
 
-/// What tells since when a backup is to know the changes; no mark has such a name.
+/// Name of the bitmap that holds the changes since an incremental backup's base. No backup's own
+/// dirty bitmap has this name.
 pub const SINCE: &str = "since";
 
 /// A QEMU block node.
@@ -28,14 +30,15 @@ pub struct BlockNode {
     pub name: String,
     pub size: Bytes,
     pub read_only: bool,
-    /// The oldest first.
+    /// Sorted oldest first.
     pub snapshots: Vec<VolumeSnapshot>,
-    /// Names of dirty bitmaps, and whether each tells all that changed.
+    /// Dirty bitmaps by name. The value is `true` if the bitmap is recording and consistent.
     pub bitmaps: BTreeMap<String, bool>,
 }
 
 impl BlockNode {
-    /// The disk of the volume with this serial number; `None` if it is not open here.
+    /// Returns the active block node of the volume with this serial number, or `None` if this QEMU
+    /// does not have the volume open.
     pub async fn find(monitor: &Monitor, serial: &str) -> Result<Option<BlockNode>, MonitorError> {
         let nodes = named_nodes(monitor).await?;
         match (BlockNode::read(&nodes, serial)?, BlockNode::read(&nodes, &second(serial))?) {
@@ -50,17 +53,17 @@ impl BlockNode {
         }
     }
 
-    /// As [`BlockNode::find`], where it has to be.
+    /// Like [`BlockNode::find`], but fails if the volume is not open.
     pub async fn of(monitor: &Monitor, serial: &str) -> Result<BlockNode, MonitorError> {
         BlockNode::find(monitor, serial).await?.ok_or_else(|| not_open(serial))
     }
 
-    /// The copy of a disk, which has to be there.
+    /// Returns the block node `name`, the target of a disk copy. Fails if the node does not exist.
     pub async fn of_copy(monitor: &Monitor, name: &str) -> Result<BlockNode, MonitorError> {
         BlockNode::read(&named_nodes(monitor).await?, name)?.ok_or_else(|| not_open(name))
     }
 
-    /// The one of this name in an answer to `query-named-block-nodes`.
+    /// Parses the node `name` from a `query-named-block-nodes` response.
     pub fn read(said: &Value, name: &str) -> Result<Option<BlockNode>, MonitorError> {
         let Some(nodes) = said.as_array() else { return Err(malformed(&said.to_string())) };
         let Some(node) = nodes.iter().find(|node| text(node, "node-name") == Some(name)) else {
@@ -69,7 +72,7 @@ impl BlockNode {
         let read = || {
             let size = Bytes(node.pointer("/image/virtual-size")?.as_u64()?);
             let snapshots = list(node.pointer("/image/snapshots")).iter().map(snapshot);
-            // Jobs of QEMU have some of their own, without names.
+            // Skip the anonymous bitmaps that QEMU's block jobs create.
             let bitmaps = list(node.get("dirty-bitmaps")).iter();
             let bitmaps = bitmaps.filter(|found| found.get("name").is_some()).map(bitmap);
             Some(BlockNode {
@@ -83,12 +86,12 @@ impl BlockNode {
         read().map(Some).ok_or_else(|| malformed(&node.to_string()))
     }
 
-    /// The name that a copy of it gets.
+    /// Returns the node name to use for a copy of this disk.
     pub fn copy(&self, serial: &str) -> String {
         if self.name == serial { second(serial) } else { serial.to_owned() }
     }
 
-    /// Removes those of these bitmaps that it has.
+    /// Removes the named dirty bitmaps, skipping any that this node does not have.
     pub async fn forget(&self, monitor: &Monitor, bitmaps: &[&str]) -> Result<(), MonitorError> {
         for name in bitmaps {
             if self.bitmaps.contains_key(*name) {
@@ -105,7 +108,7 @@ fn not_open(disk: &str) -> MonitorError {
     MonitorError::Refused { command, reason: format!("disk {disk} is not open") }
 }
 
-/// An entry of QEMU's lists of snapshots, as its monitor and `qemu-img info` tell them.
+/// Parses a snapshot list entry, as reported by the QEMU monitor or `qemu-img info`.
 pub fn snapshot(said: &Value) -> Option<VolumeSnapshot> {
     let number = |name: &str| said.get(name).and_then(Value::as_u64);
     let (seconds, rest) = (number("date-sec")?, number("date-nsec")? / 1_000_000);
@@ -118,7 +121,8 @@ fn bitmap(said: &Value) -> Option<(String, bool)> {
     Some((text(said, "name")?.to_owned(), is("recording") && !is("inconsistent")))
 }
 
-/// What the device of this serial number reads and writes. A filter of QEMU's own may stand between.
+/// Returns the name of the block node attached to the device with this serial number. That node may
+/// be a filter inserted by QEMU.
 fn under_device<'a>(said: &'a Value, serial: &str) -> Option<&'a str> {
     let device = format!("/machine/peripheral/{serial}-disk/virtio-backend");
     let disk = said.as_array()?.iter().find(|disk| text(disk, "qdev") == Some(device.as_str()))?;
@@ -129,26 +133,26 @@ fn second(serial: &str) -> String {
     format!("{serial}.2")
 }
 
-/// Of all that shows a disk.
+/// Returns the name shared by the export, job and scratch node of a disk's backup.
 pub fn export_name(serial: &str) -> String {
     format!("{serial}.shown")
 }
 
-/// Serial numbers of disks that are shown.
+/// Returns the serial numbers of the disks that are exported for a backup.
 pub async fn all_exports(monitor: &Monitor) -> Result<Vec<String>, MonitorError> {
     let nodes = named_nodes(monitor).await?;
     let names = list(Some(&nodes)).iter().filter_map(|node| text(node, "node-name"));
     Ok(names.filter_map(|name| name.strip_suffix(".shown")).map(str::to_owned).collect())
 }
 
-/// Those whose names begin so.
+/// Returns the names of the block nodes that start with the given prefix.
 pub async fn all_named(monitor: &Monitor, start: &str) -> Result<Vec<String>, MonitorError> {
     let nodes = named_nodes(monitor).await?;
     let names = list(Some(&nodes)).iter().filter_map(|node| text(node, "node-name"));
     Ok(names.filter(|name| name.starts_with(start)).map(str::to_owned).collect())
 }
 
-/// Ends the export, the job and the node of this name, each as soon as nothing stands on it any more.
+/// Removes the export, the job and the node called `name`, in dependency order.
 pub async fn end(monitor: &Monitor, name: &str) -> Result<(), MonitorError> {
     let mut rounds = 0;
     loop {
@@ -174,8 +178,8 @@ pub async fn end(monitor: &Monitor, name: &str) -> Result<(), MonitorError> {
     }
 }
 
-/// Closes files that a machine was given for nodes of this disk which are gone. While it is halted, they stay
-/// open until this is said again.
+/// Closes the fd sets that were passed to QEMU for this disk's deleted block nodes. While the VM is
+/// paused, QEMU keeps the files open, so the caller must repeat the call later.
 pub async fn release(monitor: &Monitor, serial: &str) -> Result<(), MonitorError> {
     let files = monitor.execute("query-fdsets", Value::Null).await?;
     let nodes = named_nodes(monitor).await?;
@@ -199,7 +203,7 @@ pub struct MirrorJob {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MirrorState {
     Copying,
-    /// What is written goes to both.
+    /// The copy has caught up, and guest writes go to both source and target.
     InStep,
     Over {
         error: Option<String>,
@@ -207,12 +211,12 @@ pub enum MirrorState {
 }
 
 impl MirrorJob {
-    /// The one of this name, if there is one.
+    /// Returns the job `name`, if it exists.
     pub async fn find(monitor: &Monitor, name: &str) -> Result<Option<MirrorJob>, MonitorError> {
         Ok(MirrorJob::read(&monitor.execute("query-jobs", Value::Null).await?, name))
     }
 
-    /// In an answer to `query-jobs`.
+    /// Parses the job `name` from a `query-jobs` response.
     pub fn read(said: &Value, name: &str) -> Option<MirrorJob> {
         let job = said.as_array()?.iter().find(|job| text(job, "id") == Some(name))?;
         let number = |name: &str| Bytes(job.get(name).and_then(Value::as_u64).unwrap_or_default());
@@ -224,7 +228,7 @@ impl MirrorJob {
         Some(MirrorJob { state, done: number("current-progress"), all: number("total-progress") })
     }
 
-    /// Waits until it is over; answers what went wrong.
+    /// Waits for the job to conclude and returns its error message, if any.
     pub async fn over(monitor: &Monitor, name: &str) -> Result<Option<String>, MonitorError> {
         loop {
             match MirrorJob::find(monitor, name).await? {

@@ -22,7 +22,7 @@ use std::path::{Path, PathBuf};
 use std::process::id as process_id;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The external programs that create blanks.
+/// The external programs that create blank disks.
 #[derive(Clone, Debug)]
 pub struct DiskTools {
     pub image_tool: PathBuf,
@@ -32,21 +32,22 @@ pub struct DiskTools {
     pub scratch: PathBuf,
 }
 
-/// What is formatted in [`DiskTools::scratch`] is named after this.
+/// Base name of the temporary files in [`DiskTools::scratch`].
 const SCRATCH: &str = "scratch.raw";
 
 impl DiskTools {
-    /// Removes what an earlier node was formatting when it died.
+    /// Removes scratch files left by a node process that died while formatting.
     pub fn sweep(&self) {
-        // It only takes space.
+        // Ignore errors: a leftover file only wastes space.
         let _ = remove_begun(&self.scratch.join(SCRATCH));
     }
 }
 
-/// Distinguishes temporary files of one process; those of others by process and boot.
+/// Counter that makes this process's temporary file names unique. The pid and boot id distinguish
+/// them from those of other processes.
 static UNIQUE: AtomicU64 = AtomicU64::new(0);
 
-/// Makes `delta` unless it is there.
+/// Creates the delta disk `delta` unless it exists.
 pub async fn make(
     makers: &DiskTools,
     datastore: &Path,
@@ -67,7 +68,7 @@ pub async fn make(
     copy(template, delta).await
 }
 
-/// What deltas of this size stand on.
+/// Returns the path of the backing file for delta disks of this size.
 pub fn blank(datastore: &Path, size: Bytes) -> PathBuf {
     datastore.join("blanks").join(file_system(size))
 }
@@ -88,8 +89,9 @@ async fn make_template(
         make_file_system(makers, &path, size, "delta").await?;
     }
     let making = TemporaryFile::beside(template);
-    // The backing file's name is kept as given and read relative to each delta. Its size and format
-    // are given too, so that nobody has to open it from here, where that name leads nowhere.
+    // The backing file name is stored verbatim and resolved relative to each delta disk. Size and
+    // format are passed too, so that `qemu-img` does not open the backing file: the name does not
+    // resolve from the blanks directory.
     let backing = format!("../../blanks/{file_system}");
     let bytes = size.0.to_string();
     let words = ["create", "-q", "-u", "-f", "qcow2", "-F", "qcow2", "-b", backing.as_str()];
@@ -103,7 +105,7 @@ async fn make_template(
     off_thread(template, move || making.done(&target)).await
 }
 
-/// An empty file system as a disk of its own.
+/// Creates a standalone qcow2 disk with an empty ext4 file system.
 pub async fn make_file_system(
     makers: &DiskTools,
     path: &Path,
@@ -115,7 +117,8 @@ pub async fn make_file_system(
 }
 
 /// Removes all partial copies of a disk once the disk exists. Their creators have either died, or
-/// will find here that the disk has already been created.
+/// will find here that the disk has already been created. Returns `result` only if the disk does
+/// not exist.
 pub async fn tidy(path: &Path, made: Result<(), LaunchError>) -> Result<(), LaunchError> {
     if !exists(path).await? {
         return made;
@@ -160,8 +163,9 @@ async fn format(
         Ok(raw)
     };
     let raw = off_thread(path, create).await?;
-    // Small ones would get blocks of 1 KiB, and grow badly. Tables are initialised now, else each guest's kernel
-    // would do it in the background. Nothing is reserved for root, who is everybody in a container.
+    // Force 4 KiB blocks, because small file systems default to 1 KiB and then grow badly.
+    // Initialise inode tables up front, or each guest kernel would do so in the background. Reserve
+    // no blocks for root, which containers usually run as.
     let words = [
         "-q",
         "-F",
@@ -179,12 +183,13 @@ async fn format(
     program::output(&makers.format_tool, "e2fsprogs", words)
         .await
         .map_err(|error| full(error, &raw.path))?;
-    // Programs such as `initdb` refuse a volume that is not empty. `e2fsck` makes the directory when it needs it.
+    // Remove `lost+found`, because programs such as `initdb` refuse a volume that is not empty.
+    // `e2fsck` recreates the directory when needed.
     let beside = makers.format_tool.with_file_name("debugfs");
     let debugfs = if beside.is_file() { &beside } else { Path::new("debugfs") };
     let words = ["-w".as_ref(), "-R".as_ref(), "rmdir lost+found".as_ref(), raw.path.as_os_str()];
     program::output(debugfs, "e2fsprogs", words).await?;
-    // It exits with 0 whatever happened.
+    // Verify the result, because `debugfs` always exits with 0.
     let words = ["-R".as_ref(), "ls".as_ref(), raw.path.as_os_str()];
     let listing = program::output(debugfs, "e2fsprogs", words).await?;
     let listing = String::from_utf8_lossy(&listing);
@@ -195,7 +200,7 @@ async fn format(
     from_raw(&makers.image_tool, &raw.path, path).await
 }
 
-/// A disk with what is in a file.
+/// Converts a raw image to a qcow2 disk at `path`.
 pub async fn from_raw(image_tool: &Path, raw: &Path, path: &Path) -> Result<(), LaunchError> {
     let making = TemporaryFile::beside(path);
     let mut words: Vec<&std::ffi::OsStr> =
@@ -209,7 +214,8 @@ pub async fn from_raw(image_tool: &Path, raw: &Path, path: &Path) -> Result<(), 
     off_thread(path, move || making.done(&target)).await
 }
 
-/// A program tells of a full disk only in words.
+/// Converts a program failure to `DatastoreFull` if its output reports a full disk or exceeded
+/// quota. The exit status does not show this.
 pub fn full(error: LaunchError, path: &Path) -> LaunchError {
     if let LaunchError::ProgramFailed { last_words, .. } = &error
         && (last_words.contains("No space left") || last_words.contains("Disk quota"))
@@ -219,7 +225,7 @@ pub fn full(error: LaunchError, path: &Path) -> LaunchError {
     error
 }
 
-/// Makes a disk of a blank.
+/// Creates `disk` as a copy of `blank`.
 pub async fn copy(blank: PathBuf, disk: &Path) -> Result<(), LaunchError> {
     let target = disk.to_owned();
     let copy = move || {
@@ -230,7 +236,8 @@ pub async fn copy(blank: PathBuf, disk: &Path) -> Result<(), LaunchError> {
     off_thread(disk, copy).await
 }
 
-/// For what reads and writes a datastore to make `path`: the thread of the actors must not wait for it.
+/// Runs datastore I/O on a blocking thread, so that it does not stall the actors' thread. `path` is
+/// used in error messages.
 pub async fn off_thread<T: Send + 'static>(
     path: &Path,
     work: impl FnOnce() -> Result<T, LaunchError> + Send + 'static,
@@ -239,7 +246,7 @@ pub async fn off_thread<T: Send + 'static>(
     done.unwrap_or_else(|error| Err(LaunchError::io("make", path)(std::io::Error::other(error))))
 }
 
-/// An empty file does not count: a power loss may leave one of a file that was being made.
+/// Whether the file exists and is not empty. A power loss during creation may leave an empty file.
 pub async fn exists(path: &Path) -> Result<bool, LaunchError> {
     let file = path.to_owned();
     off_thread(path, move || is_there(&file)).await
@@ -267,7 +274,7 @@ impl TemporaryFile {
         TemporaryFile { path: target.with_file_name(name) }
     }
 
-    /// Of the names of all that are made for this target.
+    /// Returns the name prefix shared by all temporary files for `target`.
     fn prefix(target: &Path) -> String {
         let name = target.file_name().map(|name| name.to_string_lossy()).unwrap_or_default();
         format!(".{name}.")
@@ -293,7 +300,8 @@ impl TemporaryFile {
 
 impl Drop for TemporaryFile {
     fn drop(&mut self) {
-        // What is done has another name, and is gone under this one where it took the place of an empty file.
+        // A completed file remains under its final name. The temporary name is already gone if the
+        // file was renamed over an empty target.
         let _ = std::fs::remove_file(&self.path);
     }
 }

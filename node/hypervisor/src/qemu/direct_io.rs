@@ -15,11 +15,12 @@ use std::io;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
-/// The largest that QEMU knows. What is read past the cache goes to memory that lies as sectors do.
+/// A sector-aligned buffer, as direct I/O requires. 4096 bytes is the largest sector size that QEMU
+/// knows.
 #[repr(align(4096))]
 struct Sector([u8; 4096]);
 
-/// Those of these volumes that a machine is to write past the cache.
+/// Returns the volumes among `disks` that the VM should write with direct I/O.
 pub async fn of(disks: &[VolumeDisk]) -> Result<BTreeSet<VolumeId>, LaunchError> {
     let mut direct = BTreeSet::new();
     for disk in disks {
@@ -30,7 +31,7 @@ pub async fn of(disks: &[VolumeDisk]) -> Result<BTreeSet<VolumeId>, LaunchError>
     Ok(direct)
 }
 
-/// Opens a disk, and tells whether that is past the cache.
+/// Opens a disk, and also returns whether it was opened for direct I/O.
 pub async fn open(path: &Path, writes: bool) -> Result<(File, bool), LaunchError> {
     let disk = path.to_owned();
     let opened = tokio::task::spawn_blocking(move || open_now(&disk, writes)).await;
@@ -41,7 +42,7 @@ pub async fn open(path: &Path, writes: bool) -> Result<(File, bool), LaunchError
 fn open_now(path: &Path, writes: bool) -> io::Result<(File, bool)> {
     let mut options = File::options();
     options.read(true).write(writes);
-    // Some file systems say only when they are asked to read that they cannot.
+    // Some file systems accept `O_DIRECT` at open and reject it only on the first read.
     if writes
         && let Ok(file) = options.clone().custom_flags(libc::O_DIRECT).open(path)
         && file.read_at(&mut Sector([0; 4096]).0, 0).is_ok()
@@ -72,7 +73,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_datastore_that_cannot_do_it_serves_all_the_same() {
-        // Nothing that the kernel makes up can do it.
+        // procfs does not support direct I/O.
         assert!(!check(Path::new("/proc/self/comm"), true).await);
     }
 }

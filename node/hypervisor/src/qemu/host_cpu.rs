@@ -10,10 +10,11 @@ use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-/// Flags for isolation and mitigations, which `Nehalem` lacks. A QEMU that does not know one omits it.
+/// CPU flags for isolation and mitigations, which `Nehalem` lacks. QEMU omits any flag that it does
+/// not know.
 const COMMON: &str = "pcid invpcid smep smap rdrand stibp";
 const INTEL: &str = "spec-ctrl ssbd md-clear arch-capabilities";
-/// Bits of `arch-capabilities`. QEMU 10 no longer offers that on AMD.
+/// Bits of `arch-capabilities`, which QEMU 10 does not offer on AMD.
 const INTEL_BITS: &str = "rdctl-no ibrs-all ssb-no mds-no pschange-mc-no taa-no sbdr-ssdp-no fbsdp-no \
     psdp-no fb-clear pbrsb-no gds-no rfds-no rfds-clear";
 const AMD: &str = "ibpb ibrs amd-stibp amd-ssbd virt-ssbd";
@@ -23,7 +24,8 @@ const BASE: &str = "pni ssse3 sse4.1 sse4.2 popcnt";
 #[derive(Debug, PartialEq, Eq)]
 pub struct HostCpu {
     pub guest: GuestCpu,
-    /// Empty under TCG, where guests run without mitigations.
+    /// Available isolation and mitigation flags. Empty under TCG, where guests run without
+    /// mitigations.
     pub protections: BTreeSet<String>,
     pub lacks: BTreeSet<String>,
 }
@@ -35,7 +37,7 @@ impl HostCpu {
         lists.map(|(label, it)| (label.into(), Vec::from_iter(it.clone()).join(","))).collect()
     }
 
-    /// The model of a cluster that has only this host.
+    /// Returns the CPU model for a cluster that has only this host.
     pub fn best_model(&self) -> String {
         let flags: String = self.protections.iter().flat_map(|flag| [",+", flag]).collect();
         format!("{}{flags}", self.guest.level.model())

@@ -34,23 +34,25 @@ use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
-/// Users of hypervisors are drawn from here; nobody hands out numbers as high.
+/// Start of the range from which hypervisor uids are picked at random. Real accounts do not use
+/// uids this high.
 const FIRST_USER: u32 = 0x7000_0000;
 const USERS: u32 = 0x0800_0000;
-/// The group of all of them, see [`super::nfs`].
+/// The gid shared by all hypervisors. See [`super::nfs`].
 pub const GROUP: u32 = FIRST_USER;
 const RESOLVER: &str = "etc/resolv.conf";
-/// What every hypervisor has for itself: mounts, queues and shared memory, the host's name.
+/// Namespaces that every hypervisor unshares: mount, IPC and UTS.
 const NAMESPACES: UnshareFlags =
     UnshareFlags::NEWNS.union(UnshareFlags::NEWIPC).union(UnshareFlags::NEWUTS);
 
 #[derive(Clone, Debug)]
 pub struct Jail {
-    /// `None`: the node's own, and the node's own user.
+    /// The chroot directory. If `None`, QEMU keeps the node's root directory and user.
     root: Option<PathBuf>,
-    /// Whether there are namespaces for it.
+    /// Whether this node can create namespaces.
     parts: bool,
-    /// Its `dev/null`, where that has to be a mount: systemd mounts `/run` with `nodev`.
+    /// The jail's `dev/null`, if it must be a bind mount because systemd mounts `/run` with
+    /// `nodev`.
     null_mount: Option<CString>,
     words: JailSyntax,
     pub cables: NicSockets,
@@ -61,14 +63,15 @@ pub struct Jail {
 enum JailSyntax {
     /// `-chroot`, `-runas`.
     Old,
-    /// From 8.1 on: `-run-with chroot=`, `-runas`.
+    /// QEMU 8.1 and later: `-run-with chroot=`, `-runas`.
     Mixed,
-    /// From 9.1 on: `-run-with chroot=,user=`.
+    /// QEMU 9.1 and later: `-run-with chroot=,user=`.
     New,
 }
 
 impl JailSyntax {
-    /// By QEMU's version, such as `7.2.22`; the newest for one that cannot be read.
+    /// Returns the syntax for a QEMU version such as `7.2.22`. Defaults to the newest syntax if the
+    /// version cannot be parsed.
     fn of(version: &str) -> JailSyntax {
         let mut numbers = version.split('.').map_while(|number| number.parse::<u32>().ok());
         match (numbers.next(), numbers.next()) {
@@ -80,8 +83,8 @@ impl JailSyntax {
 }
 
 impl Jail {
-    /// Beside the run directories of container VMs, for the QEMU of this version. `taps`: see
-    /// [`NicSockets::taps`].
+    /// Creates the jail next to the container VMs' run directories, for the given QEMU version. For
+    /// `taps`, see [`NicSockets::taps`].
     pub fn build(
         run_directory: &Path,
         version: &str,
@@ -114,7 +117,8 @@ impl Jail {
         Ok(Jail { root, parts, null_mount, words: JailSyntax::of(version), cables })
     }
 
-    /// What a process that is to [`Jail::enter`] needs before its program is loaded.
+    /// Adds the namespaces and mounts that a process needs before `exec` in order to use
+    /// [`Jail::enter`].
     pub fn entrance(
         &self,
         user_network: UserNetwork,
@@ -125,8 +129,8 @@ impl Jail {
         ProcessConfinement { apart, null_mount: self.null_mount.clone(), ..rest }
     }
 
-    /// Namespaces that a hypervisor is to have of its own; that of the network only if it sends no packet of its
-    /// guest itself.
+    /// Returns the namespaces that a hypervisor should unshare. The network namespace is included
+    /// unless QEMU itself sends the guest's packets to the host's network.
     pub fn apart(&self, user_network: UserNetwork, uplink: NetworkBackend) -> Option<UnshareFlags> {
         let closed = match (uplink, user_network) {
             (NetworkBackend::User, UserNetwork::Open) => false,
@@ -136,7 +140,7 @@ impl Jail {
         self.parts.then(|| if closed { NAMESPACES.union(UnshareFlags::NEWNET) } else { NAMESPACES })
     }
 
-    /// Brings the names of resolvers up to date.
+    /// Copies the host's `resolv.conf` into the jail if it has changed.
     pub fn refresh(&self) -> io::Result<()> {
         let Some(root) = &self.root else { return Ok(()) };
         let path = root.join(RESOLVER);
@@ -150,7 +154,8 @@ impl Jail {
         fs::rename(&making, &path)
     }
 
-    /// Tells QEMU to enter it, as a user of its own.
+    /// Appends the QEMU options that enable the seccomp sandbox and enter the jail as a unique
+    /// user.
     pub fn enter(&self, words: &mut Vec<OsString>) {
         let sandbox = "on,obsolete=deny,spawn=deny,resourcecontrol=deny";
         words.push("-sandbox".into());
@@ -176,28 +181,29 @@ impl Jail {
     }
 }
 
-/// Whether this host can confine QEMU in full; the error says why not.
+/// Checks that this host can fully confine QEMU. The error gives the reason if it cannot.
 pub fn check(run_directory: &Path) -> io::Result<()> {
     build(run_directory).and_then(|(_, null_mount)| check_unshare(null_mount))
 }
 
-/// Gives the calling thread namespaces of its own, and there mounts `/dev/null` on `null_mount`. Neither
-/// allocates nor locks.
+/// Moves the calling thread into new namespaces, and bind-mounts `/dev/null` on `null_mount` there.
+/// Does not allocate or take locks.
 pub fn unshare_namespaces(
     namespaces: UnshareFlags,
     null_mount: Option<&CStr>,
 ) -> rustix::io::Result<()> {
-    // SAFETY: open files stay shared.
+    // SAFETY: the flags do not include `CLONE_FILES`, so the descriptor table stays shared.
     #[expect(unsafe_code, reason = "other flags than ours would part threads from their files")]
     unsafe {
         unshare_unsafe(namespaces)?;
     }
-    // What the host unmounts is unmounted there too, and nothing comes back.
+    // Slave propagation: the host's unmounts reach this namespace, but no change propagates back to
+    // the host.
     mount_change(c"/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC)?;
     null_mount.map_or(Ok(()), |target| mount_bind(c"/dev/null", target))
 }
 
-/// On a thread that ends with it.
+/// Tests namespace creation on a throwaway thread.
 fn check_unshare(null_mount: Option<CString>) -> io::Result<()> {
     let all = NAMESPACES.union(UnshareFlags::NEWNET);
     let tried = std::thread::spawn(move || unshare_namespaces(all, null_mount.as_deref())).join();
@@ -206,7 +212,7 @@ fn check_unshare(null_mount: Option<CString>) -> io::Result<()> {
     })
 }
 
-/// Root of the machine, and not just of a user namespace.
+/// Whether the process is root on the host, not just in a user namespace.
 fn is_root() -> bool {
     let map = fs::read_to_string("/proc/self/uid_map").unwrap_or_else(|_| "0 0".to_owned());
     rustix::process::geteuid().is_root() && map.split_whitespace().take(2).eq(["0", "0"])
@@ -218,7 +224,8 @@ fn entering(root: &Path) -> OsString {
     word
 }
 
-/// Makes the root directory. Also returns its `dev/null`, if that is no working device.
+/// Creates the jail's root directory. Also returns the path of its `dev/null` if that is not a
+/// working device and needs a bind mount.
 fn build(run_directory: &Path) -> io::Result<(PathBuf, Option<CString>)> {
     if !rustix::process::geteuid().is_root() {
         return Err(io::Error::other("the node is not root"));
@@ -254,12 +261,12 @@ fn build(run_directory: &Path) -> io::Result<(PathBuf, Option<CString>)> {
     Ok((root, Some(CString::new(null.as_os_str().as_bytes())?)))
 }
 
-/// Whatever the node's umask took away.
+/// Sets the file mode explicitly, overriding the node's umask.
 fn readable(path: &Path, mode: u32) -> io::Result<()> {
     Ok(rustix::fs::chmod(path, Mode::from_raw_mode(mode))?)
 }
 
-/// Whether the users that hypervisors run as exist, by a process's map of users.
+/// Whether the `uid_map` contents in `map` cover the hypervisors' uid range.
 fn has_users(map: &str) -> bool {
     map.lines().any(|line| {
         let mut numbers = line.split_whitespace().map(|number| number.parse::<u64>().unwrap_or(0));
@@ -278,7 +285,8 @@ mod tests {
         Jail { root, parts: true, null_mount: None, words, cables }
     }
 
-    /// On a thread with mounts and capabilities of its own. The directory is a tmpfs as systemd's `/run`.
+    /// Runs `test` on a thread with its own mounts and capabilities, in a `nodev` tmpfs like
+    /// systemd's `/run`.
     fn in_run_without_devices(test: impl FnOnce(&Path) + Send) {
         assert!(is_root(), "this test needs root");
         let directory = tempfile::tempdir().unwrap();

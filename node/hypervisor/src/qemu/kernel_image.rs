@@ -17,19 +17,19 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-/// No kernel is larger unpacked.
+/// Upper bound on the size of an unpacked kernel.
 const UNPACKED_MAX: usize = 512 << 20;
-/// Blocks of the legacy LZ4 format hold so much, the last one less.
+/// Uncompressed block size of the legacy LZ4 format. The last block may be smaller.
 const LZ4_BLOCK: usize = 8 << 20;
 const LZ4_LEGACY: [u8; 4] = [0x02, 0x21, 0x4c, 0x18];
 const GZIP: [u8; 2] = [0x1f, 0x8b];
 const ZSTD: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
-/// An ELF note of Xen's: name of 4 bytes, a value of 4 or 8, type 18 is the PVH entry.
+/// Headers of the Xen ELF note for the PVH entry point: name size 4, value size 4 or 8, type 18.
 const PVH_NOTES: [[u8; 16]; 2] =
     [*b"\x04\0\0\0\x04\0\0\0\x12\0\0\0Xen\0", *b"\x04\0\0\0\x08\0\0\0\x12\0\0\0Xen\0"];
 
-/// The unpacked form of `vmlinuz`, made now or earlier beside it or else in `state_directory`; `None` if
-/// it has none.
+/// Returns the path of the unpacked form of `vmlinuz`, creating it next to `vmlinuz` or else in
+/// `state_directory`. Returns `None` if the kernel cannot be unpacked.
 pub fn unpacked(vmlinuz: &Path, state_directory: &Path) -> io::Result<Option<PathBuf>> {
     let metadata = std::fs::metadata(vmlinuz)?;
     let name =
@@ -42,7 +42,8 @@ pub fn unpacked(vmlinuz: &Path, state_directory: &Path) -> io::Result<Option<Pat
         }
     }
     let Some(kernel) = unpack(&std::fs::read(vmlinuz)?) else { return Ok(None) };
-    // Beside its source it is shared by all nodes of a machine, but that place may be read-only.
+    // A file next to `vmlinuz` is shared by all nodes on the host, but that directory may be
+    // read-only.
     let modified = metadata.modified()?;
     match write(&beside, &kernel, modified) {
         Ok(()) => Ok(Some(beside)),
@@ -50,7 +51,8 @@ pub fn unpacked(vmlinuz: &Path, state_directory: &Path) -> io::Result<Option<Pat
     }
 }
 
-/// Templates are keyed by the kernel's modification time, so it must not depend on which node unpacked it last.
+/// Writes the kernel atomically with a fixed modification time. Templates are keyed by that time,
+/// so it must not depend on which node unpacked the kernel last.
 fn write(path: &Path, kernel: &[u8], modified: SystemTime) -> io::Result<()> {
     let making = path.with_extension(berth_node_base::randomness::word());
     let written = std::fs::write(&making, kernel)
@@ -68,7 +70,8 @@ fn unpack(image: &[u8]) -> Option<Vec<u8>> {
     has_pvh_entry(&kernel)?.then_some(kernel)
 }
 
-/// Looks through the notes of a 64-bit ELF file.
+/// Whether the notes of a 64-bit ELF file contain a PVH entry point. Returns `None` for an invalid
+/// file.
 fn has_pvh_entry(kernel: &[u8]) -> Option<bool> {
     const NOTE: usize = 4;
     if !kernel.starts_with(b"\x7fELF\x02\x01") {
@@ -89,7 +92,7 @@ fn has_pvh_entry(kernel: &[u8]) -> Option<bool> {
     Some(false)
 }
 
-/// The compressed kernel in a `vmlinuz`, its boot protocol being 2.08 or later.
+/// Returns the compressed kernel inside a `vmlinuz`. Requires boot protocol 2.08 or later.
 fn payload(image: &[u8]) -> Option<&[u8]> {
     if image.get(0x202..0x206)? != b"HdrS" || u16_at(image, 0x206)? < 0x208 {
         return None;
@@ -116,7 +119,7 @@ fn decompress(payload: &[u8]) -> Option<Vec<u8>> {
         decoder.set_max_window_size(UNPACKED_MAX as u64);
         return whole(ruzstd::decoding::StreamingDecoder::new_with_decoder(payload, decoder).ok()?);
     }
-    // Behind the last block stands the unpacked length.
+    // The last four bytes hold the unpacked length.
     let mut blocks = payload.strip_prefix(&LZ4_LEGACY)?.split_last_chunk::<4>()?.0;
     let mut kernel = Vec::new();
     let mut block = vec![0; LZ4_BLOCK];
@@ -152,7 +155,7 @@ fn u32_at(bytes: &[u8], at: usize) -> Option<usize> {
 mod tests {
     use super::*;
 
-    /// A `vmlinuz` that holds `kernel`, compressed as Debian does.
+    /// Builds a `vmlinuz` that contains `kernel`, LZ4-compressed as in Debian.
     fn image(kernel: &[u8]) -> Vec<u8> {
         let mut payload = LZ4_LEGACY.to_vec();
         for block in kernel.chunks(LZ4_BLOCK) {
@@ -171,7 +174,7 @@ mod tests {
         image
     }
 
-    /// An ELF file of one segment, which holds `note`.
+    /// Builds an ELF file with one segment, which contains `note`.
     fn kernel(note: &[u8]) -> Vec<u8> {
         let mut kernel = vec![0; 64 + 56];
         kernel[..6].copy_from_slice(b"\x7fELF\x02\x01");

@@ -21,21 +21,22 @@ use std::path::Path;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// In the run directory of a machine that has never run here.
+/// Marker file in the run directory of a migration target that has not been resumed yet.
 const AWAITING_FILE: &str = "awaiting";
-/// What QEMU knows the socket as.
+/// Name under which the migration socket is passed to QEMU.
 const SOCKET: &str = "migration";
-/// A machine halts when what is left goes out in so many milliseconds; doubled up to the second for one that does not
-/// get there.
+/// Initial downtime limit in milliseconds: QEMU pauses the VM once the remaining state can be sent
+/// in this time. The limit is doubled, up to [`DOWNTIME_MAX_MS`], while the migration does not
+/// converge.
 const DOWNTIME_MS: u64 = 10;
 const DOWNTIME_MAX_MS: u64 = 320;
-/// Passes over its memory in which it should.
+/// Number of passes over memory after which the downtime limit starts to rise.
 const PASSES: u64 = 4;
-/// Between looks at how far it is.
+/// Interval between migration progress checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// More than any network gives; QEMU's own default is less.
+/// Bandwidth limit above the speed of any network. QEMU's default limit is lower.
 const UNLIMITED: Bytes = Bytes::gib(1024);
-/// For a machine to load what it was given, and to get out of a migration.
+/// Timeout for a VM to load the received state, or to leave a migration.
 const SETTLE_LIMIT: Duration = Duration::from_secs(10);
 const SETTLE_RETRY: Duration = Duration::from_millis(2);
 
@@ -45,11 +46,12 @@ const SETTLE_RETRY: Duration = Duration::from_millis(2);
 /// written pages are then not sent again, and at best the guest kernel crashes on the target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum MemoryCopyMode {
-    /// Again and again, until little is left.
+    /// Iterative pre-copy, until little dirty memory is left.
     InPasses,
-    /// The only pass begins while the guest is halted for a moment; what that writes meanwhile goes in the last halt.
+    /// A single pass, started while the guest is briefly paused. Pages written during the pass are
+    /// sent in the final pause.
     Once,
-    /// Version 8 cannot be held to one pass.
+    /// The guest stays paused for the whole copy, because QEMU 8 cannot be limited to one pass.
     Halted,
 }
 
@@ -62,7 +64,7 @@ impl MemoryCopyMode {
         }
     }
 
-    /// The process may be older than the program that is installed.
+    /// Queries the running QEMU process, which may be older than the installed binary.
     async fn ask(monitor: &Monitor) -> Result<MemoryCopyMode, MonitorError> {
         let kvm = monitor.execute("query-kvm", Value::Null).await?;
         let version = monitor.execute("query-version", Value::Null).await?;
@@ -72,20 +74,23 @@ impl MemoryCopyMode {
     }
 }
 
-/// Before its process is started.
+/// Marks the run as a migration target. Call this before starting its process.
 pub fn mark_awaiting(run_directory: &Path) -> io::Result<()> {
     std::fs::write(run_directory.join(AWAITING_FILE), "")
 }
 
-/// Also where that cannot be found out.
+/// Whether the run is a migration target that has not been resumed. Also returns `true` if the
+/// marker cannot be checked.
 pub fn is_awaiting(run_directory: &Path) -> bool {
     !matches!(run_directory.join(AWAITING_FILE).try_exists(), Ok(false))
 }
 
-/// Has a machine that was started for it read another's state from the stream that is answered.
+/// Starts the incoming migration on a target VM, and returns the stream from which the VM reads the
+/// source's state.
 pub async fn listen(monitor: &Monitor) -> Result<Box<dyn GuestStream>, MonitorError> {
     let (ours, lend) = socket()?;
-    // Else it would take the disks as soon as it has all, and the source could not go on.
+    // Without `late-block-activate`, the target would lock the disks as soon as it has all state,
+    // and the source could not resume.
     let capabilities = capabilities(&[("events", true), ("late-block-activate", true)]);
     monitor.execute_all(vec![capabilities, lend]).await?;
     monitor.execute("migrate-incoming", socket_uri()).await?;
@@ -127,10 +132,11 @@ impl Migratable for QemuVm {
             return Err(refused("migrate", format!("the VM is in state {status}")));
         }
         let ((ours, lend), copying) = (socket()?, MemoryCopyMode::ask(&monitor).await?);
-        // With none it does not look for what was written before all else is out, and halts then.
+        // With a downtime limit of 0, QEMU sends all memory before it checks for dirty pages, and
+        // pauses the VM at that point.
         let downtime = if copying == MemoryCopyMode::Once { 0 } else { DOWNTIME_MS };
         let bandwidth = bandwidth.filter(|_| copying != MemoryCopyMode::Halted);
-        // A clone was restored without its memory, which is to go along now.
+        // A clone was restored with `x-ignore-shared`, but a migration must include its memory.
         let wanted = [
             ("x-ignore-shared", false),
             ("events", true),
@@ -147,7 +153,8 @@ impl Migratable for QemuVm {
         }
         monitor.execute("migrate", socket_uri()).await?;
         if copying == MemoryCopyMode::Once {
-            // It cannot get any further, for nobody reads yet.
+            // The pass cannot finish before the guest resumes, because the stream has no reader
+            // yet.
             monitor.migration_is("active", SETTLE_LIMIT).await?;
             monitor.execute("cont", Value::Null).await?;
         }
@@ -162,13 +169,13 @@ impl Migratable for QemuVm {
                 Err(MonitorError::Silent(_)) => {}
                 moved => return moved.map(|()| monitor.halted_at()),
             }
-            // It does not answer while the last of it goes out.
+            // The monitor does not respond while the final state is being sent.
             let Ok(said) = monitor.execute("query-migrate", Value::Null).await else { continue };
             let done = said.pointer("/ram/dirty-sync-count").and_then(Value::as_u64).unwrap_or(0);
             if done > passes && downtime < DOWNTIME_MAX_MS {
                 (downtime, passes) = (downtime * 2, done);
                 let longer = json!({ "downtime-limit": downtime });
-                // As above.
+                // Ignore errors: the monitor does not respond while the final state is being sent.
                 let _ = monitor.execute("migrate-set-parameters", longer).await;
             }
         }
@@ -193,7 +200,7 @@ impl Migratable for QemuVm {
                 None | Some("none" | "completed" | "failed" | "cancelled") => {
                     match monitor.status().await?.as_str() {
                         "running" => return Ok(()),
-                        // What gave its state out has not ended yet.
+                        // QEMU is still finishing the outgoing migration.
                         "finish-migrate" => {}
                         _ => return monitor.execute("cont", Value::Null).await.map(drop),
                     }
@@ -212,7 +219,8 @@ impl Migratable for QemuVm {
     }
 
     async fn announce(&self) -> Result<(), MonitorError> {
-        // In milliseconds. At each round the guest's kernel sends ARP for all of its addresses.
+        // Times are in milliseconds. In each round, the guest kernel sends ARP for all of its
+        // addresses.
         let rounds = json!({ "initial": 50, "max": 550, "rounds": 5, "step": 100 });
         self.monitor().await?.execute("announce-self", rounds).await.map(drop)
     }
@@ -226,7 +234,7 @@ impl Migratable for QemuVm {
     }
 }
 
-/// Our end, and how QEMU gets the other.
+/// Creates a socket pair. Returns the node's end and the command that passes the other end to QEMU.
 pub fn socket() -> Result<(Box<dyn GuestStream>, QmpCommand), MonitorError> {
     let (ours, theirs) = std::os::unix::net::UnixStream::pair().map_err(MonitorError::Io)?;
     ours.set_nonblocking(true).map_err(MonitorError::Io)?;

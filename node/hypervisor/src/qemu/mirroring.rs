@@ -29,9 +29,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::net::UnixListener;
 
-/// Before the number of a disk: its export, its client and its job.
+/// Name prefix of a migrating disk's NBD export, NBD client and mirror job. The disk's index
+/// follows.
 const AWAY: &str = "away.";
-/// Between looks whether the machine has halted for the last of its state.
+/// Interval between mirror job checks while waiting for the VM to pause for switchover.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[async_trait::async_trait]
@@ -101,7 +102,7 @@ impl Mirroring for QemuVm {
         if !self.is_in_step().await? {
             return Err(mirror_failed(None));
         }
-        // Without force it ends once the copy has all, and has written that through.
+        // Without `force`, cancelling a job completes it once the copy is in sync and flushed.
         if let Some(error) = finish(&monitor, false).await? {
             return Err(mirror_failed(Some(error)));
         }
@@ -114,7 +115,8 @@ pub async fn goes_on(monitor: &Monitor) -> Result<bool, MonitorError> {
     Ok(!jobs(monitor).await?.is_empty())
 }
 
-/// Whatever this node or an earlier one has begun.
+/// Cancels all mirror jobs and removes their nodes, including jobs started by a previous node
+/// process.
 pub async fn end(monitor: &Monitor) -> Result<(), MonitorError> {
     finish(monitor, true).await?;
     for name in block_node::all_named(monitor, AWAY).await? {
@@ -123,7 +125,8 @@ pub async fn end(monitor: &Monitor) -> Result<(), MonitorError> {
     Ok(())
 }
 
-/// Of its disks, and of a memory of this size. `None` until the amount of disk data is known.
+/// Returns the combined progress of the disks and of `memory` bytes of RAM. Returns `None` until
+/// the amount of disk data is known.
 pub async fn progress(monitor: &Monitor, memory: Bytes) -> Result<Option<Progress>, MonitorError> {
     let migration = monitor.execute("query-migrate", Value::Null).await?;
     let (mut left, mut total) = (memory_left(&migration, memory).0, memory.0);
@@ -137,8 +140,8 @@ pub async fn progress(monitor: &Monitor, memory: Bytes) -> Result<Option<Progres
     Ok(Some(Progress { left: Bytes(left), total: Bytes(total) }))
 }
 
-/// `migration` is the answer to `query-migrate`. A VM that arrived by migration reports `completed`
-/// too, but without `ram`.
+/// Returns the memory still to be sent, given a `query-migrate` response. A VM that arrived by
+/// migration reports `completed` too, but without `ram`.
 fn memory_left(migration: &Value, memory: Bytes) -> Bytes {
     let has_begun = matches!(
         migration["status"].as_str(),
@@ -148,12 +151,12 @@ fn memory_left(migration: &Value, memory: Bytes) -> Bytes {
     Bytes(remaining.filter(|_| has_begun).unwrap_or(memory.0).min(memory.0))
 }
 
-/// Ends all jobs; answers what went wrong in any.
+/// Ends all mirror jobs and returns the first error that a job reported.
 async fn finish(monitor: &Monitor, force: bool) -> Result<Option<String>, MonitorError> {
     let (jobs, mut trouble) = (jobs(monitor).await?, None);
     for (name, _) in &jobs {
         match monitor.execute("block-job-cancel", json!({ "device": name, "force": force })).await {
-            // It is over already, and says how.
+            // A refusal means that the job has already concluded. Its error is collected below.
             Ok(_) | Err(MonitorError::Refused { .. }) => {}
             Err(error) => return Err(error),
         }
@@ -173,10 +176,10 @@ async fn jobs(monitor: &Monitor) -> Result<Vec<(String, MirrorJob)>, MonitorErro
     Ok(ours.filter_map(|name| Some((name.to_owned(), MirrorJob::read(&said, name)?))).collect())
 }
 
-/// Gives the machine a client of the export at the other end of `stream`.
+/// Adds an NBD client node to the VM, connected to the export at the other end of `stream`.
 ///
-/// It dials a socket that is there for this once. Given one that is open, it would dial that number again after a
-/// break, when it may be any other of its files.
+/// QEMU connects to a single-use socket path. Given an open descriptor instead, it would reconnect
+/// to the same number after a disconnect, when that number may refer to another file.
 async fn connect(
     monitor: &Monitor,
     run_directory: &Path,
@@ -186,7 +189,7 @@ async fn connect(
     let (door, listener) = MirrorSocket::open(run_directory).map_err(MonitorError::Io)?;
     let carry = async move {
         let (mut socket, _) = listener.accept().await?;
-        // Either end says why it has ended.
+        // Ignore the result: both QEMU processes report a broken connection themselves.
         tokio::spawn(async move { tokio::io::copy_bidirectional(&mut socket, &mut stream).await });
         Ok(())
     };
@@ -199,7 +202,7 @@ async fn connect(
     };
     let added = async {
         match add(format!("/nics/{}", door.name)).await {
-            // It is in no jail.
+            // QEMU is not jailed, so use a path through the node's `/proc` entry.
             Err(MonitorError::Refused { reason, .. }) if reason.contains("No such file") => {
                 let (node, directory) = (std::process::id(), door.open.as_raw_fd());
                 add(format!("/proc/{node}/fd/{directory}/{}", door.name)).await
@@ -220,7 +223,7 @@ struct MirrorSocket {
 
 impl MirrorSocket {
     fn open(run_directory: &Path) -> io::Result<(MirrorSocket, UnixListener)> {
-        // `<run>/<id>/<epoch>`.
+        // The run directory is `<run>/<id>/<epoch>`.
         let directory =
             berth_node_base::nic::cables(run_directory.ancestors().nth(2).unwrap_or(run_directory));
         let name = format!("{}.disk", berth_node_base::randomness::word());
@@ -235,7 +238,7 @@ impl MirrorSocket {
 
 impl Drop for MirrorSocket {
     fn drop(&mut self) {
-        // The next node sweeps what is left.
+        // Ignore errors: the next node process removes leftover sockets.
         let _ = fs::remove_file(self.directory.join(&self.name));
     }
 }

@@ -13,7 +13,7 @@ use std::ops::Range;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader};
 
 const GREETING: [u8; 16] = *b"NBDMAGICIHAVEOPT";
-/// Fixed newstyle, and no zeroes behind it.
+/// `NBD_FLAG_C_FIXED_NEWSTYLE | NBD_FLAG_C_NO_ZEROES`.
 const CLIENT_FLAGS: u32 = 3;
 const OPTION_REPLY: u64 = 0x0003_e889_0455_65a9;
 const REQUEST: u32 = 0x2560_9513;
@@ -23,11 +23,11 @@ const GO: u32 = 7;
 const STRUCTURED_REPLIES: u32 = 8;
 const SET_CONTEXT: u32 = 10;
 const ACKNOWLEDGED: u32 = 1;
-/// Kinds of what comes before that is said.
+/// Option reply types that precede the final acknowledgement.
 const INFO: u32 = 3;
 const CONTEXT: u32 = 4;
 const INFO_EXPORT: [u8; 2] = [0, 0];
-/// Nothing that we ask for in the negotiation has a longer answer.
+/// Maximum size of an option reply. No option that this client sends has a longer reply.
 const REPLY_MAX: u32 = 4096;
 
 const READ: u16 = 0;
@@ -39,7 +39,7 @@ const DATA: u16 = 1;
 const HOLE: u16 = 2;
 const EXTENTS: u16 = 5;
 const DIRTY: u32 = 1;
-/// So much of a disk is asked about at once.
+/// Maximum number of bytes covered by one block status request.
 const STATUS_MAX: u64 = 1 << 31;
 
 /// A connection to an exported disk.
@@ -47,12 +47,12 @@ const STATUS_MAX: u64 = 1 << 31;
 pub struct NbdClient<S> {
     stream: BufReader<S>,
     size: Bytes,
-    /// Of the bitmap, if there is one.
+    /// Metadata context id of the dirty bitmap, if one was requested.
     context: Option<u32>,
     requests: u64,
 }
 
-/// One piece of an answer; its body is still to be read.
+/// Header of a structured reply chunk. The payload has not been read yet.
 struct Chunk {
     last: bool,
     kind: u16,
@@ -60,7 +60,7 @@ struct Chunk {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> NbdClient<S> {
-    /// Has the export shown; `bitmap` tells what changed.
+    /// Negotiates access to `export`. `bitmap` names the dirty bitmap that reports changed ranges.
     pub async fn open(stream: S, export: &str, bitmap: Option<&str>) -> io::Result<NbdClient<S>> {
         let stream = BufReader::new(stream);
         let mut client = NbdClient { stream, size: Bytes(0), context: None, requests: 0 };
@@ -91,7 +91,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> NbdClient<S> {
         self.stream.write_all(&[&head[..], data].concat()).await
     }
 
-    /// Kind and data of a reply to this option.
+    /// Reads a reply to `option` and returns its type and data.
     async fn reply(&mut self, option: u32) -> io::Result<(u32, Vec<u8>)> {
         let (magic, to) = (self.stream.read_u64().await?, self.stream.read_u32().await?);
         let (kind, length) = (self.stream.read_u32().await?, self.stream.read_u32().await?);
@@ -103,7 +103,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> NbdClient<S> {
         Ok((kind, data))
     }
 
-    /// The number that the bitmap has in answers.
+    /// Reads the metadata context id that the server assigned to the bitmap.
     async fn context(&mut self, query: &str) -> io::Result<u32> {
         let (CONTEXT, data) = self.reply(SET_CONTEXT).await? else {
             return Err(broken("dirty bitmap reply"));
@@ -146,7 +146,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> NbdClient<S> {
         self.stream.write_all(&request.concat()).await
     }
 
-    /// The next one of the answer to the last request.
+    /// Reads the next chunk header of the reply to the last request.
     async fn chunk(&mut self) -> io::Result<Chunk> {
         let magic = self.stream.read_u32().await?;
         let (flags, kind) = (self.stream.read_u16().await?, self.stream.read_u16().await?);
@@ -157,7 +157,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> NbdClient<S> {
         Ok(Chunk { last: flags & LAST != 0, kind, length })
     }
 
-    /// Reads what was asked for into `buffer`, which begins at `start` and holds zeroes.
+    /// Reads the reply to a read request into `buffer`, which must be zeroed and corresponds to
+    /// disk offset `start`.
     async fn fill(&mut self, start: u64, buffer: &mut [u8]) -> io::Result<()> {
         loop {
             let chunk = self.chunk().await?;
@@ -181,7 +182,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> NbdClient<S> {
         }
     }
 
-    /// Calls `dirty` with what changed of `asked`; answers up to where that is known.
+    /// Calls `dirty` for each changed extent in `range`. Returns the offset up to which the server
+    /// reported status.
     async fn status(
         &mut self,
         asked: Range<u64>,
@@ -252,7 +254,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> DiskExport for NbdClient<S> {
             return Ok(None);
         }
         self.request(READ, &asked).await?;
-        // At most a piece.
+        // The length is at most one piece.
         let mut buffer = vec![0; (asked.end - asked.start) as usize];
         self.fill(asked.start, &mut buffer).await?;
         Ok(content(buffer))
@@ -268,13 +270,13 @@ fn broken(what: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, text)
 }
 
-/// An error, or what is no answer to what was asked.
+/// Returns the error for an NBD error chunk or an unexpected chunk type.
 fn refused(chunk: &Chunk) -> io::Error {
     let kind = chunk.kind;
     io::Error::other(format!("the hypervisor cannot read the disk (NBD reply type {kind:#x})"))
 }
 
-/// A guest may have taken its hypervisor over.
+/// The server is untrusted, because a guest may have compromised its hypervisor.
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -295,7 +297,8 @@ mod tests {
         [&CHUNK.to_be_bytes()[..], &kind, &request.to_be_bytes(), &length, data].concat()
     }
 
-    /// What QEMU says of a disk whose second piece changed, and begins with `data`.
+    /// Builds QEMU's side of a session for a disk whose second piece changed and starts with
+    /// `data`.
     fn said(data: &[u8]) -> Vec<u8> {
         let context = [&[0, 0, 0, 9][..], b"qemu:dirty-bitmap:since"].concat();
         let export = [&INFO_EXPORT[..], &SIZE.to_be_bytes(), &[0, 0]].concat();
@@ -316,7 +319,7 @@ mod tests {
         .concat()
     }
 
-    /// What changed, and the second piece.
+    /// The changed ranges and the contents of the second piece.
     type Heard = (Vec<Range<u64>>, Option<Vec<u8>>);
 
     fn heard(said: &[u8]) -> io::Result<Heard> {

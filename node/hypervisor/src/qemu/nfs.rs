@@ -18,26 +18,26 @@ use std::path::Path;
 const NFS_SUPER_MAGIC: i64 = 0x6969;
 const GROUP_READ_WRITE: u32 = 0o060;
 
-/// Whether `path` is on NFS. Blocks.
+/// Whether `path` is on NFS. Blocking.
 pub fn holds(path: &Path) -> bool {
     statfs(path).is_ok_and(|about| about.f_type == NFS_SUPER_MAGIC)
 }
 
-/// Lets a jailed QEMU write the disk at `path`, if that is on NFS. Blocks.
+/// Gives a jailed QEMU write access to the disk at `path`, if the disk is on NFS. Blocking.
 pub fn share(path: &Path) -> io::Result<()> {
     if !geteuid().is_root() || !holds(path) || give_to_group(&File::open(path)?).is_ok() {
         return Ok(());
     }
-    // Root is squashed. That does no harm before NFS 4.2, or if everybody is.
+    // The server squashes root. That is harmless before NFS 4.2, or with `all_squash`.
     check_writes(path.parent().unwrap_or(path))
 }
 
-/// Fails if a jailed QEMU could not write a disk in `directory`. Blocks.
+/// Fails if a jailed QEMU could not write a disk in `directory`. Blocking.
 pub fn check_writes(directory: &Path) -> io::Result<()> {
     let path = directory.join(format!(".probe-{}", berth_node_base::randomness::word()));
     let file = File::create_new(&path)?;
     let is_refused = geteuid().is_root() && fstatfs(&file)?.f_type == NFS_SUPER_MAGIC && {
-        // The allocation shows whether it had to work.
+        // Ignore errors: the allocation below shows whether the group change was necessary.
         let _ = give_to_group(&file);
         matches!(allocate_as_jailed(&file), Err(Errno::ACCESS | Errno::PERM))
     };
@@ -62,7 +62,8 @@ fn give_to_group(file: &File) -> io::Result<()> {
     Ok(())
 }
 
-/// On a thread that ends with it. A node that cannot change its user runs QEMU as itself.
+/// Calls `fallocate` as a jailed user, on a throwaway thread. Succeeds if the node cannot change
+/// its user, because QEMU then runs as the node's user.
 fn allocate_as_jailed(file: &File) -> Result<(), Errno> {
     let allocate = || {
         let changed = set_thread_groups(&[])
@@ -73,10 +74,10 @@ fn allocate_as_jailed(file: &File) -> Result<(), Errno> {
     std::thread::scope(|scope| scope.spawn(allocate).join()).unwrap_or(Ok(()))
 }
 
-/// Whether `path` exists, also if this host has looked for it before another host made it. NFS remembers
-/// missing names until their directory is opened. Blocks.
+/// Whether `path` exists, even if another host created it after a failed lookup on this host. NFS
+/// caches negative lookups until their directory is opened. Blocking.
 pub fn exists(path: &Path) -> bool {
-    // `images/<digest>/<format>/base.squashfs`
+    // Directory levels in `images/<digest>/<format>/base.squashfs`.
     const DEPTH: usize = 3;
     path.exists() || {
         let directories: Vec<&Path> = path.ancestors().skip(1).take(DEPTH).collect();

@@ -24,7 +24,7 @@ use std::io;
 use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::path::{Path, PathBuf};
 
-/// Holds the word, where the machine has its other files.
+/// Name of the file in the VM's directory that contains the socket id.
 pub const FILE: &str = "cable";
 const NICS: &str = "nics";
 
@@ -32,17 +32,17 @@ const NICS: &str = "nics";
 #[derive(Clone, Debug, Default)]
 pub struct NicSockets {
     pub directory: PathBuf,
-    /// Machines see them below their own root directory.
+    /// Whether QEMU is jailed, and so sees the sockets under its own root directory.
     pub jailed: bool,
-    /// Machines get taps instead.
+    /// Whether VMs use tap devices instead of sockets.
     pub taps: bool,
-    /// Taps use vhost-net.
+    /// Whether taps use vhost-net.
     pub vhost: bool,
 }
 
 impl NicSockets {
-    /// What a machine's network device is connected to, if it is started in `run_directory` and inherits these
-    /// files.
+    /// Sets up the network backend for a VM that starts in `run_directory`. Also returns the
+    /// descriptors that QEMU must inherit.
     pub fn wire(
         &self,
         uplink: NetworkBackend,
@@ -58,7 +58,7 @@ impl NicSockets {
     }
 
     fn lay(&self, run_directory: &Path) -> io::Result<(VmNetdev, Vec<OwnedFd>)> {
-        // An attempt to start it may have been made before.
+        // Reuse the id from an earlier start attempt, if there was one.
         let word = socket_id_in(run_directory).unwrap_or_else(berth_node_base::randomness::word);
         discard(&self.directory, &word);
         if self.taps {
@@ -79,7 +79,8 @@ impl NicSockets {
             let switch = format!("/{NICS}/{word}.switch");
             return Ok((VmNetdev::Switch { machine, switch }, Vec::new()));
         }
-        // It looks there at each frame, and the directory that it was started in may be gone by then.
+        // QEMU resolves the switch's path for every frame, and its working directory may have been
+        // removed by then.
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let open = move_to_high_fd(rustix::fs::open(&self.directory, flags, Mode::empty())?)?;
         let switch = format!("/proc/self/fd/{}/{word}.switch", open.as_raw_fd());
@@ -87,7 +88,8 @@ impl NicSockets {
     }
 }
 
-/// Whether this process may make taps: else the first machine that needs one would find it out.
+/// Checks that this process may create tap devices, so that the error appears before the first VM
+/// needs a tap.
 pub fn try_tap() -> Result<(), LaunchError> {
     let made = make_tap(&berth_node_base::randomness::word());
     made.map(drop).map_err(LaunchError::io("use", Path::new("/dev/net/tun")))
@@ -108,7 +110,7 @@ pub fn socket_id_in(run_directory: &Path) -> Option<String> {
     is_word.then_some(word)
 }
 
-/// Removes the sockets of a machine that is gone.
+/// Removes the sockets of a VM that has exited.
 pub fn discard(cables: &Path, word: &str) {
     for end in ["vm", "switch"] {
         remove(&cables.join(format!("{word}.{end}")));
@@ -122,7 +124,7 @@ pub fn discard_of(bench: &Path) {
     }
 }
 
-/// Removes all but those with these words.
+/// Removes all sockets except those whose id is in `keep`.
 pub fn sweep(cables: &Path, left: &BTreeSet<String>) {
     for entry in fs::read_dir(cables).into_iter().flatten().flatten() {
         let path = entry.path();

@@ -34,9 +34,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Mutex;
 
-/// In the run directory: where a machine's scratches lie, as a link.
+/// Name of the symlink, in the run directory, to the directory that holds the VM's scratch images.
 const SPOOL: &str = "spool";
-/// How often a mirror's progress is told.
+/// Interval between progress reports of a mirror job.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
@@ -188,7 +188,7 @@ impl OpenDisk for QemuDisk {
             Some(MirrorState::Copying) => Err(mirror_failed(None)),
             Some(MirrorState::Over { error }) => Err(mirror_failed(error)),
             None => {
-                // Without a mirror `end_mirror` would not let the guest go on.
+                // Resume here, because `end_mirror` resumes the guest only if a mirror job exists.
                 self.monitor.execute("cont", Value::Null).await?;
                 Err(mirror_failed(None))
             }
@@ -213,17 +213,18 @@ impl OpenDisk for QemuDisk {
             }
             let error = MirrorJob::over(&self.monitor, &self.serial).await?;
             if with_copy && error.is_some() {
-                // The guest stays halted: what it wrote from now on would be in the old disk alone.
+                // Leave the guest paused: further writes would reach only the old disk.
                 return Err(mirror_failed(error));
             }
             crate::disk_links::mirror_ends(&self.run_directory, &self.serial, with_copy);
-            // The job is dismissed last, for it tells the next node that the guest is still to go on.
+            // Dismiss the job last. If the node crashes, the job shows the next node process that
+            // the guest must still be resumed.
             if self.monitor.status().await? == "paused" {
                 self.monitor.execute("cont", Value::Null).await?;
             }
             self.monitor.execute("job-dismiss", json!({ "id": self.serial })).await?;
         }
-        // Of a mirror that never began.
+        // Clear the record of a mirror whose job never started.
         crate::disk_links::mirror_ends(&self.run_directory, &self.serial, false);
         let other = self.node().await?.copy(&self.serial);
         block_node::end(&self.monitor, &other).await?;
@@ -242,7 +243,8 @@ impl QemuDisk {
         BlockNode::of(&self.monitor, &self.serial).await
     }
 
-    /// Has a snapshot taken or dropped, if it is there or not.
+    /// Runs a snapshot command, but only if the snapshot's existence matches `must_exist`. This
+    /// makes the command idempotent.
     async fn snapshot(&self, command: &str, name: &str, there: bool) -> Result<(), MonitorError> {
         let node = self.node().await?;
         if node.snapshots.iter().any(|snapshot| snapshot.name == name) == there {
@@ -252,7 +254,8 @@ impl QemuDisk {
         Ok(())
     }
 
-    /// What sets a mark, and keeps what changed since `base` as it is now.
+    /// Returns the transaction actions that start the dirty bitmap `mark` afresh, and that copy the
+    /// changes since `base` into the frozen [`SINCE`] bitmap.
     async fn dirty_bitmap(
         &self,
         node: &BlockNode,
@@ -270,7 +273,7 @@ impl QemuDisk {
             actions.push(action("block-dirty-bitmap-merge", merge));
         }
         if node.bitmaps.get(mark) == Some(&true) {
-            // It may be the base as well.
+            // Clear the bitmap instead of recreating it, because it may also be `base`.
             let clear = json!({ "node": node.name, "name": mark });
             actions.push(action("block-dirty-bitmap-clear", clear));
         } else {
@@ -283,8 +286,8 @@ impl QemuDisk {
         Ok(actions)
     }
 
-    /// Gives the machine a disk that shows what is in `node` until something else is written to it. Its file has
-    /// no name, so it goes with the machine at the latest.
+    /// Adds a scratch overlay on `node` to the VM. The overlay's file is unlinked, so it is freed
+    /// when the VM exits at the latest.
     async fn add_scratch(
         &self,
         image_tool: &Path,
@@ -299,7 +302,8 @@ impl QemuDisk {
         removed.map_err(LaunchError::io("remove", &path))?;
         let add = async {
             let path = self.monitor.give(name, file).await?;
-            // In the cache, for the guest waits while what it overwrites is copied.
+            // Use the page cache, because a guest write waits while the old data is copied to the
+            // scratch image.
             let mut content = command_line::volumes::content_of(name, true, path.as_ref(), false);
             content["backing"] = node.name.as_str().into();
             self.monitor.execute("blockdev-add", content).await
@@ -323,7 +327,7 @@ impl QemuDisk {
                 commands.push(QmpCommand::lend(sockets::EXPORT, listener));
                 json!({ "type": "fd", "data": { "str": sockets::EXPORT } })
             }
-            // It stands in its run directory.
+            // The daemon's working directory is its run directory, so a relative path works.
             DiskOwnerProcess::Daemon(_) => {
                 json!({ "type": "unix", "data": { "path": sockets::EXPORT } })
             }
@@ -332,7 +336,7 @@ impl QemuDisk {
         self.monitor.execute_all(commands).await.map_err(LaunchError::Monitor)
     }
 
-    /// Gives the copy the good marks of the disk.
+    /// Copies the disk's valid dirty bitmaps to the mirror target.
     async fn transfer_bitmaps(&self) -> Result<(), MonitorError> {
         let node = self.node().await?;
         let copy = BlockNode::of_copy(&self.monitor, &node.copy(&self.serial)).await?;
@@ -353,7 +357,7 @@ impl QemuDisk {
         Ok(())
     }
 
-    /// A daemon is given no files.
+    /// Closes the fd sets of deleted block nodes. A storage daemon is never passed descriptors.
     async fn release(&self) -> Result<(), MonitorError> {
         match self.process {
             DiskOwnerProcess::Machine { .. } => {
@@ -364,8 +368,8 @@ impl QemuDisk {
     }
 }
 
-/// Has a machine that halted because a disk could not be written try it again. That disk may be a backup's
-/// scratch, so backups end first.
+/// Resumes a VM that paused on a disk write error, so that it retries the write. Aborts all backups
+/// first, because the failed write may have been to a backup's scratch image.
 pub async fn unstall(monitor: &Monitor) -> Result<(), MonitorError> {
     let shown = block_node::all_exports(monitor).await?;
     for serial in &shown {
@@ -394,7 +398,7 @@ pub async fn link_spool(datastore: &Path, run_directory: &Path) -> Result<(), La
     }
 }
 
-/// An empty one of its own, open for writing.
+/// Creates an empty qcow2 disk without a backing file, and opens it for writing.
 async fn new_disk(image_tool: &Path, path: &Path, size: Bytes) -> Result<File, LaunchError> {
     let size = size.0.to_string();
     let words = ["create", "-q", "-f", "qcow2"].map(OsStr::new);

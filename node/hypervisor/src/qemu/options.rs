@@ -11,35 +11,35 @@ use berth_node_base::syslog::SyslogOptions;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// What an operator decides about QEMU on a host.
+/// The operator's QEMU settings for a host.
 #[derive(Clone, Debug)]
 pub struct QemuOptions {
     pub program: PathBuf,
     pub image_tool: PathBuf,
-    /// `qemu-storage-daemon`.
+    /// Path of `qemu-storage-daemon`.
     pub storage_daemon: PathBuf,
-    /// `mkfs.ext4`.
+    /// Path of `mkfs.ext4`.
     pub format_tool: PathBuf,
-    /// Holds `vmlinuz`, `initramfs.img` and `modules/`.
+    /// Directory with `vmlinuz`, `initramfs.img` and `modules/`.
     pub assets: PathBuf,
-    /// Keeps what the probe found.
+    /// Directory for local state, such as the cached result of the KVM probe.
     pub state_directory: PathBuf,
     pub accelerator: AcceleratorChoice,
     pub user_network: UserNetwork,
-    /// Machines on networks get taps, which the kernel connects, and no sockets to the switch.
+    /// Whether networked VMs use kernel-connected tap devices instead of sockets to the switch.
     pub taps: bool,
     pub deadlines: Deadlines,
-    /// Most bytes of output in the log of one run.
+    /// Maximum size of the output log of one run.
     pub log_limit: Bytes,
     pub syslog: SyslogOptions,
     pub confiner: Confiner,
     pub clones: ClonesOptions,
-    /// A node that is root runs QEMU also where it cannot set up all of the jail.
+    /// Lets a root node run QEMU even if it cannot set up the full jail.
     pub allow_unconfined: bool,
 }
 
 impl QemuOptions {
-    /// Defaults for a host whose guests' kernel lies in `assets`.
+    /// Returns the default options for a host with the guest kernel in `assets`.
     pub fn new(assets: PathBuf, state_directory: PathBuf) -> Self {
         let clones = ClonesOptions {
             templates: state_directory.join("templates"),
@@ -74,12 +74,12 @@ impl QemuOptions {
         jail.map_err(LaunchError::Unconfined)
     }
 
-    /// How long a QEMU that was just started may take to answer on its monitor.
+    /// Timeout for a newly started QEMU to respond on its monitor.
     pub(super) fn monitor_timeout(&self) -> Duration {
         super::MONITOR_LIMIT.max(self.deadlines.boot / 6)
     }
 
-    /// Where run directories lie, among others.
+    /// Returns the parent of all run directories, which also holds the spares and the jail.
     pub(super) fn run_directory(&self) -> &Path {
         self.clones.spares.parent().unwrap_or(&self.state_directory)
     }
@@ -97,7 +97,7 @@ impl QemuOptions {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum AcceleratorChoice {
-    /// A guest is booted under KVM; if it does not come up in time, guests are translated.
+    /// Boots a test guest under KVM, and falls back to TCG if the guest does not start in time.
     #[default]
     Probe,
     Kvm,

@@ -21,10 +21,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-/// With the hardware's help the agent answers in well under one second. A longer boot deadline makes it longer.
+/// Minimum probe timeout. Under KVM, the guest agent responds in well under one second. A longer
+/// boot deadline extends the timeout.
 const LIMIT: Duration = Duration::from_secs(5);
 const FILE: &str = "accelerator.json";
-/// So many probes fail before KVM counts as broken.
+/// Number of failed probes after which KVM is considered broken.
 const FAILURES: u32 = 2;
 
 /// A probe result and the conditions it is valid for.
@@ -33,7 +34,7 @@ struct KvmProbeResult {
     #[serde(flatten)]
     grounds: KvmProbeKey,
     accelerator: Accelerator,
-    /// Probes on the same grounds under which no guest came up.
+    /// Number of failed probes with the same key.
     #[serde(default)]
     failures: u32,
 }
@@ -48,7 +49,8 @@ struct KvmProbeKey {
 }
 
 impl KvmProbeResult {
-    /// With what the next probe finds on `grounds`.
+    /// Returns the result after one more probe. Failures accumulate only while the key stays the
+    /// same.
     fn next(before: Option<KvmProbeResult>, grounds: KvmProbeKey, works: bool) -> KvmProbeResult {
         if works {
             return KvmProbeResult { grounds, accelerator: Accelerator::Kvm, failures: 0 };
@@ -58,14 +60,15 @@ impl KvmProbeResult {
         KvmProbeResult { grounds, accelerator: Accelerator::Tcg, failures }
     }
 
-    /// What needs no probe on `grounds`.
+    /// Returns the cached accelerator if it is final and valid for the given key, or `None` if a
+    /// probe is needed.
     fn decided(&self, grounds: &KvmProbeKey) -> Option<Accelerator> {
         let sure = self.accelerator == Accelerator::Kvm || self.failures >= FAILURES;
         (sure && self.grounds == *grounds).then_some(self.accelerator)
     }
 }
 
-/// Changes whenever a file does.
+/// Size and modification time of a file, used to detect changes.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Stamp {
     length: u64,
@@ -97,7 +100,7 @@ pub async fn accelerator(
             let works = boots_under_kvm(options, machine, jail).await;
             let finding = KvmProbeResult::next(before, grounds, works);
             if let Err(error) = write_cached(&file, &finding) {
-                // It costs a few seconds at the next start, no more.
+                // Not fatal: the next node start repeats the probe, which takes a few seconds.
                 tracing::warn!(file = %file.display(), %error,
                     "cannot cache the result of the KVM probe");
             }
@@ -219,7 +222,7 @@ mod tests {
         assert_eq!((first.accelerator, first.decided(&grounds("a"))), (Accelerator::Tcg, None));
         let second = KvmProbeResult::next(Some(first), grounds("a"), false);
         assert_eq!(second.decided(&grounds("a")), Some(Accelerator::Tcg));
-        // With different inputs, the host counts as a different host.
+        // A different key resets the failure count.
         let other = KvmProbeResult::next(Some(second), grounds("b"), false);
         assert_eq!(other.decided(&grounds("b")), None);
         let works = KvmProbeResult::next(Some(other), grounds("b"), true);

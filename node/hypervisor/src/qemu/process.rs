@@ -23,17 +23,18 @@ use std::time::Duration;
 use tokio::io::unix::AsyncFd;
 
 pub const PID_FILE: &str = "hypervisor.pid";
-/// What the process says on stdout and stderr.
+/// File that receives the process's stdout and stderr.
 pub const OUTPUT_FILE: &str = "hypervisor.log";
 
-/// How nice a process is to others while nobody waits for it: it gets a tenth of what each of them does.
+/// Nice value of a process that no start is waiting for. It gets about a tenth of the CPU time of a
+/// normal process.
 const YIELDING: i32 = 10;
-/// Between attempts to say how nice a session is.
+/// Interval between attempts to set a session's autogroup nice value.
 const SAY_AGAIN: Duration = Duration::from_millis(50);
-/// Where memory runs out, the kernel ends it before all others.
+/// OOM score adjustment that makes the kernel kill a spare before all other processes.
 const OOM_SCORE_ADJUST: &str = "1000";
 
-/// Steps of a start that a child names to its parent.
+/// Codes with which the child reports to the parent which pre-exec step failed.
 const JOIN: u8 = 1;
 const BIND: u8 = 2;
 const PART: u8 = 3;
@@ -45,14 +46,14 @@ pub struct QemuProcess {
     handle: AsyncFd<OwnedFd>,
 }
 
-/// Why no process was started.
+/// The reason a process could not be started.
 #[derive(Debug)]
 pub enum SpawnError {
-    /// It could not be held on the processors of its NUMA nodes.
+    /// Setting the CPU affinity for the NUMA nodes failed.
     Bind(io::Error),
-    /// It could not be put into its control group.
+    /// Joining the control group failed.
     Join(io::Error),
-    /// It could not be given namespaces of its own.
+    /// Unsharing namespaces failed.
     Part(io::Error),
     Io(io::Error),
 }
@@ -69,21 +70,22 @@ impl From<rustix::io::Errno> for SpawnError {
     }
 }
 
-/// Writes down how a process that was started here is named, where that is not the run directory's name.
+/// Records the process's name in the pid file, for a process whose name differs from that of its
+/// run.
 pub fn name(run_directory: &Path, name: &str) -> io::Result<()> {
     let mut file = File::options().append(true).open(run_directory.join(PID_FILE))?;
     file.write_all(format!("\n{name}\n").as_bytes())
 }
 
-/// The same open file, for a hypervisor to inherit: its number is above those that the hypervisor opens while it
-/// begins, which then do not depend on what the node has open.
+/// Duplicates a descriptor to a high number, for a hypervisor to inherit. The numbers that the
+/// hypervisor opens at startup then do not depend on which files the node has open.
 pub fn move_to_high_fd(file: impl std::os::fd::AsFd) -> io::Result<OwnedFd> {
     const LOWEST: i32 = 64;
     Ok(rustix::io::fcntl_dupfd_cloexec(file, LOWEST)?)
 }
 
-/// Starts `program` with `run_directory` as working directory, where `entrance` puts it;
-/// `inherited` keep their numbers.
+/// Starts `program` under `confinement`, with `run_directory` as its working directory. The
+/// `inherited` descriptors keep their numbers.
 pub fn spawn(
     program: &Path,
     words: &[OsString],
@@ -97,7 +99,8 @@ pub fn spawn(
     let inherited: Vec<i32> = inherited.iter().map(|fd| fd.as_raw_fd()).collect();
     let pid_fd = pid_file.as_raw_fd();
 
-    // What fails between fork and exec comes back as a number alone; the pipe says which step it was.
+    // A failure between fork and exec returns only an errno, so the child reports the failed step
+    // through this pipe.
     let flags = rustix::pipe::PipeFlags::CLOEXEC | rustix::pipe::PipeFlags::NONBLOCK;
     let (failed, tell) = rustix::pipe::pipe_with(flags)?;
 
@@ -122,7 +125,7 @@ pub fn spawn(
             return Err(error.into());
         }
         if entrance.small_pages {
-            // Where the kernel refuses, it only takes more.
+            // Ignore errors: with huge pages, the process only uses more memory.
             let _ = rustix::thread::disable_transparent_huge_pages(true);
         }
         if let Some(namespaces) = entrance.apart
@@ -142,7 +145,7 @@ pub fn spawn(
             let fd = unsafe { std::os::fd::BorrowedFd::borrow_raw(*fd) };
             rustix::io::fcntl_setfd(fd, rustix::io::FdFlags::empty())?;
         }
-        // SAFETY: as above.
+        // SAFETY: the pid file is open in the parent until `spawn` returns, so also here.
         #[expect(unsafe_code, reason = "descriptors cross a fork as numbers")]
         let pid_file = unsafe { std::os::fd::BorrowedFd::borrow_raw(pid_fd) };
         let mut digits = [0; 10];
@@ -166,44 +169,45 @@ pub fn spawn(
             Ok(_) | Err(_) => SpawnError::Io(error),
         }
     })?;
-    // Not waited for by pid but through the pidfd, as is a process that an earlier node started.
+    // Wait through a pidfd rather than by pid, in the same way as for an adopted process.
     let process = QemuProcess::open(child.id())?;
-    // It must not inherit the node's protection from the OOM killer. Raising the score needs no right, and
-    // fails only if the process has ended.
+    // QEMU must not inherit the node's protection from the OOM killer. Raising the score needs no
+    // privilege, and fails only if the process has exited.
     let _ = process.matter();
     Ok(process)
 }
 
-/// Has the calling thread, and every program that it starts, give up all other rights for good.
+/// Permanently drops all other capabilities, for the calling thread and every program that it
+/// executes.
 fn keep_only(rights: CapabilitySet) -> rustix::io::Result<()> {
     rustix::thread::set_no_new_privs(true)?;
-    // A node that is not root may lack them, and hands on only what can be inherited.
+    // A non-root node may lack some of the capabilities, and passes on only inheritable ones.
     let kept = capabilities(None)?.permitted & rights;
     let sets = CapabilitySets { effective: kept, permitted: kept, inheritable: kept };
     rustix::thread::set_capabilities(None, sets)
 }
 
-/// The process that an earlier node started here under `name`, or that was given to this run directory, if
-/// it still lives.
+/// Finds the live process `name` through the pid file in `run_directory`. The process may have been
+/// started by a previous node process or handed over as a spare.
 pub fn find(run_directory: &Path, name: &str) -> io::Result<Option<QemuProcess>> {
     let Some((pid, handle)) = found(run_directory, name)? else { return Ok(None) };
     Ok(Some(QemuProcess { pid, handle: berth_node_base::readiness::register(handle)? }))
 }
 
-/// Kills what [`find`] would find, and waits until it is gone if it is our child, which takes milliseconds;
-/// whether there was any.
+/// Kills the process that [`find`] would return, and returns whether it existed. If it is a child
+/// of this process, waits for its exit, which takes milliseconds.
 pub fn end_found(run_directory: &Path, name: &str) -> io::Result<bool> {
     let Some((_, handle)) = found(run_directory, name)? else { return Ok(false) };
     match rustix::process::pidfd_send_signal(&handle, Signal::KILL) {
         Ok(()) | Err(rustix::io::Errno::SRCH) => {}
         Err(error) => return Err(error.into()),
     }
-    // Of an earlier node's process init takes care.
+    // Fails for an adopted process, which init reaps instead.
     let _ = rustix::process::waitid(WaitId::PidFd(handle.as_fd()), WaitIdOptions::EXITED);
     Ok(true)
 }
 
-/// As [`find`], without a runtime: its pid, and a pidfd.
+/// Like [`find`], but needs no async runtime. Returns the pid and a pidfd.
 pub fn found(run_directory: &Path, name: &str) -> io::Result<Option<(u32, OwnedFd)>> {
     let text = match std::fs::read_to_string(run_directory.join(PID_FILE)) {
         Ok(text) => text,
@@ -217,12 +221,13 @@ pub fn found(run_directory: &Path, name: &str) -> io::Result<Option<(u32, OwnedF
     let Some(pid) = lines.next().and_then(|line| line.parse::<u32>().ok()) else {
         return Ok(None);
     };
-    // One that was made ahead keeps the name that it was made under.
+    // A spare keeps the name under which it was created.
     let name = lines.next().unwrap_or(name);
-    // The handle first: from then on the pid cannot come to mean another process unnoticed.
+    // Open the pidfd before checking the name, so that pid reuse cannot go unnoticed.
     let handle = match handle_of(pid) {
         Ok(handle) => handle,
-        // The other two: it is being reaped, or the number is a thread's by now.
+        // `EINVAL` and `ENOENT` mean that the process is being reaped, or that a thread has reused
+        // the pid.
         Err(rustix::io::Errno::SRCH | rustix::io::Errno::INVAL | rustix::io::Errno::NOENT) => {
             return Ok(None);
         }
@@ -242,18 +247,18 @@ impl QemuProcess {
         self.pid
     }
 
-    /// Waits until it is gone, and buries it if it is our child.
+    /// Waits for the process to exit, and reaps it if it is a child of this process.
     pub async fn ended(&self) {
-        // The only way that this fails is a runtime that shuts down.
+        // This fails only if the runtime is shutting down.
         if let Ok(mut ready) = self.handle.readable().await {
             ready.retain_ready();
         }
         let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG;
-        // A process of an earlier node is not our child, and init buries it.
+        // Fails for an adopted process, which init reaps instead.
         let _ = rustix::process::waitid(WaitId::PidFd(self.handle.get_ref().as_fd()), options);
     }
 
-    /// Ends it at once, and waits for that.
+    /// Kills the process and waits for it to exit.
     pub async fn end(&self) {
         if let Err(error) = self.signal(Signal::KILL) {
             tracing::error!(pid = self.pid, %error, "cannot kill the hypervisor");
@@ -268,9 +273,9 @@ impl QemuProcess {
         }
     }
 
-    /// From now on it is as important as any other.
+    /// Restores the process's normal priority.
     pub async fn stop_yielding(&self) -> io::Result<()> {
-        // Of nodes without all rights, the kernel hears ten a second in all.
+        // The kernel limits unprivileged autogroup changes to ten per second, system-wide.
         while let Err(error) = self.lower_priority(0) {
             if error.kind() != io::ErrorKind::WouldBlock {
                 return Err(error);
@@ -280,23 +285,24 @@ impl QemuProcess {
         Ok(())
     }
 
-    /// Where the kernel groups processes by session, a thread is nice only to those of its own, and it is the
-    /// session that is nice to others.
+    /// Sets the nice value of all threads and of the session's autogroup. With autogroups, a
+    /// thread's nice value applies only within its own session.
     fn lower_priority(&self, nice: i32) -> io::Result<()> {
         use io::ErrorKind::{InvalidInput, NotFound, PermissionDenied};
-        // Who has not this right could not take it back.
+        // Without `CAP_SYS_NICE`, the node could not restore the priority later.
         if capabilities(None)?.effective.contains(CapabilitySet::SYS_NICE) {
             for thread in fs::read_dir(format!("/proc/{}/task", self.pid))? {
                 let name = thread?.file_name();
                 let thread =
                     name.to_str().and_then(|name| name.parse().ok()).and_then(Pid::from_raw);
-                // One that ended meanwhile disturbs nobody.
+                // Ignore errors: the thread may have exited.
                 let _ = rustix::process::setpriority_process(thread, nice);
             }
         }
         let session = File::options().write(true).open(session(self.pid));
         match session.and_then(|mut session| session.write_all(nice.to_string().as_bytes())) {
-            // There are no such groups, or they are not ours to change: then it never was nice.
+            // Autogroups are unavailable or not writable, so the session's priority was never
+            // lowered.
             Err(error) if [InvalidInput, NotFound, PermissionDenied].contains(&error.kind()) => {
                 Ok(())
             }
@@ -304,14 +310,15 @@ impl QemuProcess {
         }
     }
 
-    /// Where the host's memory runs out it makes way for all others, until it matters.
+    /// Makes the process the OOM killer's first victim, until [`Self::restore_oom_score`] is
+    /// called.
     pub fn give_way(&self) {
         if let Err(error) = fs::write(oom_score(self.pid), OOM_SCORE_ADJUST) {
             tracing::debug!(pid = self.pid, %error, "cannot raise the OOM score of a spare VM");
         }
     }
 
-    /// From now on the OOM killer treats it as the node, but never spares it more than an ordinary process.
+    /// Gives the process the node's OOM score adjustment, or 0 if the node's is negative.
     pub fn matter(&self) -> io::Result<()> {
         let own = fs::read_to_string(oom_score(std::process::id()))?;
         let (wanted, path) = (if own.starts_with('-') { "0\n" } else { &own }, oom_score(self.pid));
@@ -326,7 +333,7 @@ impl QemuProcess {
     }
 }
 
-/// Says and takes how nice its session is.
+/// Returns the path of the file that reads and sets the nice value of the process's session.
 fn session(pid: u32) -> PathBuf {
     format!("/proc/{pid}/autogroup").into()
 }
@@ -340,17 +347,17 @@ fn handle_of(pid: u32) -> rustix::io::Result<OwnedFd> {
     rustix::process::pidfd_open(pid, PidfdFlags::empty())
 }
 
-/// Changes when the machine boots.
+/// Returns the host's boot id, which changes at every boot.
 pub fn boot_id() -> io::Result<String> {
     Ok(std::fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_owned())
 }
 
-/// The number's digits, without the allocator, which must not be used between fork and exec.
+/// Formats `number` in decimal without allocating, as is required between fork and exec.
 fn decimal(mut number: u32, buffer: &mut [u8; 10]) -> &[u8] {
     let mut start = buffer.len();
     loop {
         start -= 1;
-        // A digit is below ten.
+        // The cast is lossless, because a digit is below ten.
         buffer[start] = b'0' + (number % 10) as u8;
         number /= 10;
         if number == 0 {
@@ -384,7 +391,7 @@ mod tests {
         };
         let (shell, entrance) = (Path::new("/bin/sh"), ProcessConfinement::default());
         let process = spawn(shell, &words, directory.path(), &[reader], entrance).unwrap();
-        // The name is on the command line only once the program is loaded, which spawn awaits.
+        // The name appears on the command line only after exec, which `spawn` waits for.
         let found = find(directory.path(), "berth-abc-1").unwrap().unwrap();
         assert_eq!(found.pid(), process.pid());
         assert!(find(directory.path(), "berth-abc-2").unwrap().is_none());
@@ -435,7 +442,8 @@ mod tests {
         let check = |nice: i32| {
             let pid = i32::try_from(process.pid()).ok().and_then(Pid::from_raw);
             assert_eq!(rustix::process::getpriority_process(pid).unwrap(), nice);
-            // `/autogroup-123 nice 10`; a kernel need not have it.
+            // The format is `/autogroup-123 nice 10`. The file is missing if the kernel has no
+            // autogroups.
             let session = fs::read_to_string(session(process.pid())).unwrap_or_default();
             let said = session.split_once(" nice ").map(|(_, nice)| nice.trim().parse::<i32>());
             assert!(said.is_none_or(|said| said == Ok(nice)), "{session}");

@@ -6,7 +6,7 @@ use std::io::{self, Write as _};
 use std::path::Path;
 use std::process::Stdio;
 
-/// Runs `program` to its end; answers what it wrote on stdout.
+/// Runs `program` to completion and returns its stdout.
 pub async fn output<W: AsRef<OsStr>>(
     program: &Path,
     package: &'static str,
@@ -15,7 +15,8 @@ pub async fn output<W: AsRef<OsStr>>(
     output_with(program, package, words, "").await
 }
 
-/// As [`output`], with a short text on its stdin, which stays open until it ends.
+/// Like [`output`], but writes the short text `input` to stdin, which stays open until the program
+/// exits.
 pub async fn output_with<W: AsRef<OsStr>>(
     program: &Path,
     package: &'static str,
@@ -47,14 +48,14 @@ pub async fn output_with<W: AsRef<OsStr>>(
     Err(LaunchError::ProgramFailed { program: shown, last_words })
 }
 
-/// The last `count` lines that say something, joined for one line of an error.
+/// Returns the last `count` non-blank lines, joined into one line for an error message.
 pub fn last_lines(bytes: &[u8], count: usize) -> String {
     let text = String::from_utf8_lossy(bytes);
     let lines: Vec<&str> = text.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
     lines[lines.len().saturating_sub(count)..].join("; ")
 }
 
-/// The last lines of a file, which may be large; empty if there is none.
+/// Returns the last lines of a possibly large file, or an empty string if the file cannot be read.
 pub fn last_lines_of(path: &Path, count: usize) -> String {
     use std::io::{Read as _, Seek as _, SeekFrom};
     const TAIL: u64 = 4096;
@@ -67,7 +68,7 @@ pub fn last_lines_of(path: &Path, count: usize) -> String {
         Ok(tail)
     };
     let tail = read().unwrap_or_default();
-    // The storage daemon says this at each start, and it explains no end.
+    // Skip a line that the storage daemon prints at every start, because it never explains an exit.
     let tail = String::from_utf8_lossy(&tail);
     let lines = tail.lines().filter(|line| !line.contains("info: QEMU waiting for connection"));
     last_lines(lines.collect::<Vec<_>>().join("\n").as_bytes(), count)

@@ -27,13 +27,14 @@ use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::{mpsc, oneshot, watch};
 
-/// An answer that is longer is none: we ask nothing that has one.
+/// Maximum length of a QMP line. No command that this client sends has a longer response.
 const LINE_MAX: u64 = 1 << 20;
-/// An error repeats so many characters of what QEMU said.
+/// Maximum number of characters of QEMU's output quoted in an error.
 const QUOTED_MAX: usize = 500;
-/// A command waits at least this long for its answer.
+/// Minimum timeout for a command's response.
 const ANSWER_LIMIT: Duration = Duration::from_secs(5);
-/// As long as it takes to write the tables of a large disk on a slow datastore.
+/// Timeout for snapshot commands, long enough to write the qcow2 tables of a large disk on a slow
+/// datastore.
 const SNAPSHOT_LIMIT: Duration = Duration::from_secs(60);
 
 /// The result of a command.
@@ -44,7 +45,7 @@ type QmpResponse = Result<Value, MonitorError>;
 pub struct QmpCommand {
     name: String,
     arguments: Value,
-    /// Goes with it, open.
+    /// Descriptor sent along with the command.
     file: Option<OwnedFd>,
 }
 
@@ -53,19 +54,19 @@ impl QmpCommand {
         QmpCommand { name: name.to_owned(), arguments, file: None }
     }
 
-    /// Gives it an open file, which it then finds as `/dev/fdset/<number>`.
+    /// Returns an `add-fd` command that passes `file` to QEMU as `/dev/fdset/<number>`.
     pub fn give(number: u32, file: impl Into<OwnedFd>) -> QmpCommand {
         let arguments = json!({ "fdset-id": number });
         QmpCommand { name: "add-fd".to_owned(), arguments, file: Some(file.into()) }
     }
 
-    /// Gives it an open socket, which it then knows as `name`.
+    /// Returns a `getfd` command that passes `socket` to QEMU under `name`.
     pub fn lend(name: &str, socket: impl Into<OwnedFd>) -> QmpCommand {
         let arguments = json!({ "fdname": name });
         QmpCommand { name: "getfd".to_owned(), arguments, file: Some(socket.into()) }
     }
 
-    /// Of a file that is given: says what it is for, see `block_node::release`.
+    /// Tags an `add-fd` command with the block node that uses the file. See `block_node::release`.
     pub fn meant_for(mut self, node: &str) -> QmpCommand {
         self.arguments["opaque"] = node.into();
         self
@@ -83,7 +84,7 @@ struct QmpRequest {
     answer: oneshot::Sender<QmpResponse>,
 }
 
-/// A connection. It ends when the last clone is dropped or QEMU closes it.
+/// A QMP connection. It ends when the last clone is dropped or QEMU closes it.
 #[derive(Clone, Debug)]
 pub struct Monitor {
     commands: mpsc::Sender<QmpRequest>,
@@ -94,15 +95,15 @@ pub struct Monitor {
     answer_timeout: Duration,
 }
 
-/// Who ended the machine, as QEMU says before its process ends.
+/// QEMU's `SHUTDOWN` event, which reports whether the guest initiated the shutdown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Shutdown {
     pub by_guest: bool,
 }
 
 impl Monitor {
-    /// Connects and agrees on the protocol within `limit`. On a host so slow that it needs a long `limit`, commands
-    /// get half as long.
+    /// Connects and negotiates the protocol within `limit`. The command timeout is at least half of
+    /// `limit`, so that it also grows on slow hosts.
     pub async fn connect(run_directory: &Path, limit: Duration) -> Result<Monitor, MonitorError> {
         let greeted = tokio::time::timeout(limit, async {
             let stream = super::sockets::connect(run_directory, super::sockets::MONITOR)
@@ -140,7 +141,8 @@ impl Monitor {
         self.order(QmpCommand::new(command, arguments)).await
     }
 
-    /// Gives it an open file for this node; answers under which path it finds that.
+    /// Passes `file` to QEMU for the block node `node`, and returns the path by which QEMU opens
+    /// it.
     pub async fn give(&self, node: &str, file: impl Into<OwnedFd>) -> Result<String, MonitorError> {
         let (name, arguments) = ("add-fd".to_owned(), json!({}));
         let command = QmpCommand { name, arguments, file: Some(file.into()) }.meant_for(node);
@@ -183,13 +185,14 @@ impl Monitor {
         answers.into_iter().try_for_each(|answer| answer.map(drop))
     }
 
-    /// Waits until the machine's state has gone out, or come in. To be asked for before that begins; events
-    /// of migration must be switched on.
+    /// Waits for an outgoing or incoming migration to complete. The `events` migration capability
+    /// must be enabled before the migration starts.
     pub async fn moved(&self, limit: Duration) -> Result<(), MonitorError> {
         self.migration_is("completed", limit).await
     }
 
-    /// As [`Monitor::moved`], until the migration is in this state.
+    /// Like [`Monitor::wait_for_migration`], but waits for the migration to reach the status
+    /// `wanted`.
     pub async fn migration_is(&self, wanted: &str, limit: Duration) -> Result<(), MonitorError> {
         let mut migration = self.migration.clone();
         let ends = [wanted, "completed", "failed", "cancelled"];
@@ -205,27 +208,27 @@ impl Monitor {
         }
     }
 
-    /// When its virtual CPUs were last heard to halt, by the host's clock.
+    /// Returns the time of the last `STOP` event, by the host's clock.
     pub fn halted_at(&self) -> Timestamp {
         *self.halted_at.borrow()
     }
 
-    /// The block nodes that have answered with `EIO` or `ESTALE` since this connection was made.
+    /// Returns the block nodes that have reported `EIO` or `ESTALE` on this connection.
     pub fn failed_disks(&self) -> BTreeSet<String> {
         self.failed_disks.borrow().clone()
     }
 
-    /// What the machine does, in QEMU's words: `running`, `paused`, `io-error`, and more.
+    /// Returns QEMU's run state, such as `running`, `paused` or `io-error`.
     pub async fn status(&self) -> Result<String, MonitorError> {
         status(&self.execute("query-status", Value::Null).await?)
     }
 
-    /// Number of each virtual CPU, and of the thread that runs it.
+    /// Returns the index and thread id of each vCPU.
     pub async fn vcpu_threads(&self) -> Result<Vec<(u64, u64)>, MonitorError> {
         vcpu_threads(&self.execute("query-cpus-fast", Value::Null).await?)
     }
 
-    /// What was heard of the machine's end so far.
+    /// Returns a receiver for the VM's `SHUTDOWN` event.
     pub fn shutdown(&self) -> watch::Receiver<Option<Shutdown>> {
         self.shutdown.clone()
     }
@@ -281,7 +284,7 @@ impl QmpInbox {
     fn dispatch(&mut self, mut line: Value) {
         if let Some(value) = line.get_mut("return") {
             if let Some(answer) = self.waiting.pop_front() {
-                // Nobody waits any more where the time limit struck.
+                // The receiver is gone if the command has timed out.
                 let _ = answer.send(Ok(value.take()));
             }
         } else if let Some(error) = line.get("error") {
@@ -318,7 +321,7 @@ impl QmpInbox {
     }
 }
 
-/// Owns the connection. Answers come in the order of the commands.
+/// Task that owns the connection. QEMU responds in the order of the commands.
 async fn serve(
     mut lines: QmpLines<OwnedReadHalf>,
     mut write: OwnedWriteHalf,
@@ -352,7 +355,7 @@ async fn send(write: &mut OwnedWriteHalf, document: &Value) -> Result<(), Monito
     write.write_all(line.as_bytes()).await.map_err(MonitorError::Io)
 }
 
-/// The file goes with the first byte.
+/// Sends a command with `file` attached to its first byte as `SCM_RIGHTS`.
 async fn send_with(
     write: &OwnedWriteHalf,
     document: &Value,
@@ -370,7 +373,8 @@ async fn send_with(
     });
     match sent.await {
         Ok(count) if count == line.len() => Ok(()),
-        // A line of this length is never cut by a socket that takes anything.
+        // A working socket never splits a line this short, so treat a partial write as a closed
+        // connection.
         Ok(_) => Err(MonitorError::Closed),
         Err(error) => Err(MonitorError::Io(error)),
     }
@@ -410,7 +414,7 @@ mod tests {
     use super::*;
     use tokio::net::UnixListener;
 
-    /// Plays QEMU: each line it hears is answered with the next of `answers`.
+    /// Starts a fake QEMU monitor that replies to each received line with the next of `responses`.
     fn play(directory: &Path, answers: &'static [&'static str]) {
         let listener = UnixListener::bind(directory.join(super::super::sockets::MONITOR)).unwrap();
         tokio::spawn(async move {
@@ -482,7 +486,7 @@ mod tests {
     }
 }
 
-/// A guest may have taken its hypervisor over.
+/// Monitor output is untrusted, because a guest may have compromised its hypervisor.
 #[cfg(test)]
 mod parsers {
     use super::super::block_node::BlockNode;
@@ -513,7 +517,7 @@ mod parsers {
                     Err(MonitorError::Closed) => return Ok(()),
                     Err(error) => return Err(error),
                 }
-                // Whichever was asked for.
+                // Run every response parser, because the response could belong to any command.
                 let understood = match answered.try_recv() {
                     Ok(Ok(value)) => {
                         let disks = BlockNode::read(&value, "disk").err();

@@ -18,13 +18,14 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Mutex, watch};
 
-/// QEMU closes its disks and goes within milliseconds, unless it is stuck.
+/// Timeout for a graceful exit. QEMU closes its disks and exits within milliseconds, unless it is
+/// stuck.
 pub const ORDERLY_END: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
 pub struct QemuVm {
     process: Arc<QemuProcess>,
-    /// `None` if it did not answer when it was last tried.
+    /// `None` if the last connection attempt failed.
     monitor: Mutex<Option<Monitor>>,
     run_directory: PathBuf,
     ended: watch::Receiver<Option<ProcessEnd>>,
@@ -32,13 +33,14 @@ pub struct QemuVm {
     cable: Option<String>,
     /// See [`QemuDisk::server`].
     server: Arc<Mutex<()>>,
-    /// Held by the thread that looks at a failed disk, which blocks while its server hangs.
+    /// Held by the thread that checks a failed disk. The check blocks while the disk's NFS server
+    /// hangs.
     disk_check: Arc<Mutex<()>>,
 }
 
 impl QemuVm {
     /// Must be called on a tokio runtime. Spawns a task that waits for the process to exit, and
-    /// releases `hold` before it reports the exit.
+    /// releases `guard` before it reports the exit.
     pub fn new(
         process: QemuProcess,
         monitor: Option<Monitor>,
@@ -48,8 +50,8 @@ impl QemuVm {
         let process = Arc::new(process);
         let (tell, ended) = watch::channel(None);
         tokio::spawn({
-            // What the monitor hears, not the monitor: QEMU serves one connection, which ends with
-            // its last holder.
+            // Keep only the shutdown receiver, not a monitor clone: QEMU serves one connection at a
+            // time, and a clone would keep it open.
             let heard = monitor.as_ref().map(Monitor::shutdown);
             let (process, run_directory) = (process.clone(), run_directory.to_owned());
             async move {
@@ -76,7 +78,7 @@ impl QemuVm {
         }
     }
 
-    /// Disks that it needs for a while are made by this program.
+    /// Sets the program that creates scratch images and mirror targets.
     pub fn with_image_tool(self, image_tool: &Path) -> QemuVm {
         QemuVm { image_tool: image_tool.to_owned(), ..self }
     }
@@ -85,14 +87,14 @@ impl QemuVm {
         &self.run_directory
     }
 
-    /// Tells it to end in order, and does not wait for that.
+    /// Sends `SIGTERM` for a graceful exit, without waiting.
     pub fn dismiss(&self) {
         if let Err(error) = self.process.signal(Signal::TERM) {
             tracing::error!(pid = self.process.pid(), %error, "cannot stop the hypervisor");
         }
     }
 
-    /// The connection that stands, or a new one.
+    /// Returns the open monitor connection, reconnecting if necessary.
     pub async fn monitor(&self) -> Result<Monitor, MonitorError> {
         let mut held = self.monitor.lock().await;
         if let Some(monitor) = held.as_ref().filter(|monitor| monitor.is_open()) {
@@ -104,7 +106,7 @@ impl QemuVm {
     }
 }
 
-/// What QEMU said, and what the guest's kernel said, last.
+/// Returns the last lines of QEMU's output and of the guest's console.
 pub fn output_tail(run_directory: &Path) -> String {
     let hypervisor = program::last_lines_of(&run_directory.join(process::OUTPUT_FILE), 3);
     let console = program::last_lines_of(&run_directory.join(CONSOLE_FILE), 3);
@@ -127,12 +129,13 @@ impl RunningVm for QemuVm {
     }
 
     async fn power_off(&self) {
-        // It would answer nothing, and keep the locks of its disks meanwhile.
+        // A frozen QEMU would not respond to `quit`, and would hold its disk locks until the
+        // timeout.
         if crate::freezer::is_halted(&self.run_directory, self.process.pid()) {
             return self.cut_power().await;
         }
         let orderly = async {
-            // What it answers does not matter: it ends, or the time does.
+            // Ignore the response: either the process exits or the timeout expires.
             if let Ok(monitor) = self.monitor().await {
                 let _ = monitor.execute("quit", serde_json::Value::Null).await;
             }
@@ -220,10 +223,11 @@ impl RunningVm for QemuVm {
     }
 }
 
-/// From `/proc`; `None` once the process is gone.
+/// Reads a process's CPU time and resident memory from `/proc`. Returns `None` if the process has
+/// exited.
 fn usage(pid: u32) -> Option<ProcessUsage> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The name may hold spaces and brackets; the fields begin behind its last bracket.
+    // The process name may contain spaces and parentheses, so parse from the last `)`.
     let fields: Vec<&str> = stat[stat.rfind(')')? + 1..].split_whitespace().collect();
     let number = |at: usize| fields.get(at)?.parse::<u64>().ok();
     let ticks = number(11)? + number(12)?;

@@ -13,10 +13,10 @@ use tokio::net::UnixStream;
 pub const AGENT: &str = "agent.sock";
 pub const MONITOR: &str = "monitor.sock";
 pub const DEBUG_MONITOR: &str = "debug-monitor.sock";
-/// Where disks are shown.
+/// Socket of the NBD server that exports disks.
 pub const EXPORT: &str = "shown.sock";
 
-/// Binds `name` in `directory` anew.
+/// Binds and listens on `name` in `directory`, replacing any existing socket.
 pub fn listen(directory: &Path, name: &str) -> io::Result<OwnedFd> {
     match std::fs::remove_file(directory.join(name)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -36,7 +36,7 @@ pub async fn connect_to_agent(run_directory: &Path) -> io::Result<UnixStream> {
     connect(run_directory, AGENT).await
 }
 
-/// A short name for `directory/name`, good while the descriptor is open.
+/// Returns a short path for `directory/name`, valid while the returned descriptor is open.
 fn short_path(directory: &Path, name: &str) -> io::Result<(OwnedFd, PathBuf)> {
     use rustix::fs::{Mode, OFlags};
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;

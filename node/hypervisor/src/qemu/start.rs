@@ -14,11 +14,11 @@ use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// How a start says that its process could not be held on processors.
+/// Error text for a process whose CPU affinity could not be set.
 const NOT_HELD: &str = "the process cannot be pinned to the CPUs of its NUMA nodes";
 
-/// Starts QEMU in `run_directory` and waits until its monitor answers; else nothing is left running. `files` are as
-/// in [`start`].
+/// Starts QEMU in `run_directory` and waits for its monitor to respond. On failure, no process is
+/// left running. See [`start`] for `files`.
 pub(super) async fn launch(
     program: &Path,
     run_directory: &Path,
@@ -36,7 +36,8 @@ pub(super) async fn launch(
     }
 }
 
-/// `files` are inherited too, and keep their numbers.
+/// Spawns QEMU and connects to its monitor. QEMU inherits `files` under the same descriptor
+/// numbers.
 pub(super) async fn start(
     program: &Path,
     run_directory: &Path,
@@ -62,7 +63,8 @@ pub(super) async fn start(
         .map_err(|error| not_spawned(error, program, run_directory))?;
     drop(inherited);
     let connected = tokio::select! {
-        // Its end says more than the broken connection.
+        // Check for process exit first, because it explains a failure better than the broken
+        // connection.
         biased;
         () = process.ended() => Err(None),
         connected = Monitor::connect(run_directory, limit) => connected.map_err(Some),
@@ -85,8 +87,9 @@ pub(super) async fn start(
     }
 }
 
-/// A clone whose node died just after it became this run's is still halted. So is a machine whose volume was being
-/// moved: until its job goes on, what it writes goes to both disks.
+/// Resumes an adopted VM that is paused. This happens if the previous node process died just after
+/// handing a clone to its run, or while moving a volume. In the latter case, guest writes go to
+/// both disks until the move continues.
 pub(super) async fn resume_guest(monitor: &Monitor) {
     if monitor.status().await.is_ok_and(|status| status == "paused")
         && let Err(error) = monitor.execute("cont", serde_json::Value::Null).await
@@ -128,8 +131,7 @@ pub(super) async fn require_base(plan: &LaunchPlan) -> Result<(), LaunchError> {
     delta::off_thread(&plan.base, look).await
 }
 
-/// Gives volumes the sizes that they got while nobody had them, and holds the virtual CPUs where their
-/// memory is.
+/// Grows the volumes that were resized while detached, and pins the vCPUs to their NUMA nodes.
 pub(super) async fn fit(
     vm: &QemuVm,
     binding: Option<&NumaBinding>,
@@ -168,7 +170,8 @@ fn not_spawned(error: SpawnError, program: &Path, run_directory: &Path) -> Launc
     }
 }
 
-/// QEMU tells of memory that it cannot bind only in words.
+/// Converts a start failure to a NUMA error if QEMU's output mentions NUMA binding. QEMU reports
+/// this only as text.
 pub(super) fn not_bound(error: LaunchError, numa: &[u16]) -> LaunchError {
     if let LaunchError::NotStarted { last_words } = &error
         && !numa.is_empty()
@@ -179,8 +182,9 @@ pub(super) fn not_bound(error: LaunchError, numa: &[u16]) -> LaunchError {
     error
 }
 
-/// QEMU tells of a disk that another process holds only in words. They name it if that was at its start; what
-/// its monitor refuses was asked for `disk`, as was a program that failed.
+/// Converts an error to `DiskInUse` if its text reports a failed image lock. QEMU names the disk
+/// only at startup. For a refused monitor command or a failed helper program, the locked disk is
+/// `disk`.
 pub(super) fn in_use(error: LaunchError, disk: &Path) -> LaunchError {
     let said = if let LaunchError::NotStarted { last_words }
     | LaunchError::ProgramFailed { last_words, .. } = &error

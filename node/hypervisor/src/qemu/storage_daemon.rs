@@ -26,7 +26,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// One disk's.
+/// A storage daemon that has one disk open.
 #[derive(Debug)]
 pub struct Daemon {
     process: QemuVm,
@@ -34,7 +34,7 @@ pub struct Daemon {
 }
 
 impl Daemon {
-    /// Waits until the disk is free.
+    /// Stops the daemon and waits until it has released the disk.
     pub async fn close(&self) {
         self.process.power_off().await;
         self.process.ended().await;
@@ -48,7 +48,7 @@ impl Drop for Daemon {
     }
 }
 
-/// Opens a disk, for reading alone unless it is to be written.
+/// Starts a daemon for `disk`. The disk is opened read-only unless `disk.writes` is set.
 pub async fn open(
     options: &QemuOptions,
     jail: &Jail,
@@ -65,7 +65,8 @@ pub async fn open(
     remove(&directory);
     fs::create_dir_all(&directory).map_err(LaunchError::io("make", &directory))?;
     let apart = jail.apart(UserNetwork::Restricted, NetworkBackend::None);
-    // One that was dropped may still be on its way out of the last group.
+    // Use a unique name, because a dropped daemon may still be exiting in the previous control
+    // group.
     let group = format!("berth-volume-{name}-{}", berth_node_base::randomness::word());
     let (entrance, hold) = options.confiner.confine_disk_daemon(group, &directory).await?;
     let rights = Some(CapabilitySet::DAC_OVERRIDE);
@@ -85,7 +86,7 @@ pub async fn open(
     })
 }
 
-/// Ends what an earlier node left.
+/// Stops the daemons left by a previous node process.
 pub async fn sweep(run_directory: &Path) {
     for entry in fs::read_dir(directories(run_directory)).into_iter().flatten().flatten() {
         let directory = entry.path();
@@ -131,7 +132,7 @@ mod tests {
     use berth_model::{Bytes, HostId};
     use std::sync::Arc;
 
-    /// What a node does until it is killed.
+    /// Runs `work` on its own runtime, to simulate the lifetime of one node process.
     fn node(work: impl Future<Output = ()>) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         runtime.unwrap().block_on(work);

@@ -6,10 +6,10 @@
 
 use std::time::Duration;
 
-/// Long enough for an error below a thousandth on a busy machine.
+/// Measurement interval, long enough to keep the error below 0.1% on a busy host.
 const INTERVAL: Duration = Duration::from_millis(100);
 
-/// Thousands of counts per second, if two measurements agree.
+/// Returns the TSC frequency in kHz, if two measurements agree within 0.1%.
 pub async fn measure_khz() -> Option<u64> {
     let first = once().await?;
     let second = once().await?;
@@ -27,7 +27,7 @@ async fn once() -> Option<u64> {
     u64::try_from(khz).ok().filter(|khz| (500_000..10_000_000).contains(khz))
 }
 
-/// Counter and clock at one moment: of several pairs the one that took least time.
+/// Samples the TSC and the monotonic clock together, keeping the fastest of ten attempts.
 #[cfg(target_arch = "x86_64")]
 fn read() -> Option<(u64, Duration)> {
     (0..10)

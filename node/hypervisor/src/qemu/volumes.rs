@@ -23,10 +23,11 @@ use serde_json::{Value, json};
 use std::io;
 use std::path::Path;
 
-/// Of the file system.
+/// File system label of a volume.
 const LABEL: &str = "volume";
 
-/// Makes those that nobody had before.
+/// Creates the disks of volumes that are used for the first time. Fails if the disk of any other
+/// volume is missing.
 pub async fn make(makers: &DiskTools, disks: &[VolumeDisk]) -> Result<(), LaunchError> {
     for disk in disks {
         let path = disk.path();
@@ -41,11 +42,11 @@ pub async fn make(makers: &DiskTools, disks: &[VolumeDisk]) -> Result<(), Launch
     Ok(())
 }
 
-/// Also finishes what a start that was cut short has left.
+/// Creates one volume disk, or completes the work of an interrupted start.
 async fn make_one(makers: &DiskTools, disk: &VolumeDisk, path: &Path) -> Result<(), LaunchError> {
     let made = if delta::exists(path).await? { Ok(()) } else { fill(makers, disk, path).await };
     delta::tidy(path, made).await?;
-    // The fleet will soon count on it, also after a loss of power.
+    // The fleet is about to record that the disk exists, so it must survive a power loss.
     let directory = disk.directory.clone();
     let keep = move || sync_directory(&directory).map_err(LaunchError::io("write", &directory));
     delta::off_thread(path, keep).await
@@ -54,16 +55,17 @@ async fn make_one(makers: &DiskTools, disk: &VolumeDisk, path: &Path) -> Result<
 async fn fill(makers: &DiskTools, disk: &VolumeDisk, path: &Path) -> Result<(), LaunchError> {
     let size = disk.volume.size;
     if !size.0.is_power_of_two() {
-        // Nobody removes blanks, so there is none for each number that a client thinks of.
+        // Blanks are never removed, so they are kept only for power-of-two sizes.
         return delta::make_file_system(makers, path, size, LABEL).await;
     }
-    // Of `<datastore>/volumes/<folder>/<id>`.
+    // The volume's directory is `<datastore>/volumes/<folder>/<id>`.
     let datastore = disk.directory.ancestors().nth(3).unwrap_or(&disk.directory);
     let blanks = datastore.join("blanks");
     tokio::fs::create_dir_all(&blanks)
         .await
         .map_err(LaunchError::io("create directory", &blanks))?;
-    // Earlier releases made `volume-<bytes>.qcow2`, which has a `lost+found`.
+    // The name differs from the `volume-<bytes>.qcow2` blanks of earlier releases, which contain a
+    // `lost+found`.
     let blank = blanks.join(format!("empty-{LABEL}-{}.qcow2", size.0));
     if !delta::exists(&blank).await? {
         delta::make_file_system(makers, &blank, size, LABEL).await?;
@@ -71,14 +73,15 @@ async fn fill(makers: &DiskTools, disk: &VolumeDisk, path: &Path) -> Result<(), 
     delta::copy(blank, path).await
 }
 
-/// Gives the disk its volume's size, under a machine that has it open for writing.
+/// Grows the disk to its volume's size, if the VM has it open for writing.
 pub async fn grow(monitor: &Monitor, disk: &VolumeDisk) -> Result<(), MonitorError> {
     if !disk.writes {
         return Ok(());
     }
     let (node, size) = (BlockNode::of(monitor, &disk.volume.id.serial()).await?, disk.volume.size);
     if node.size < size {
-        // QEMU does not grow a disk with marks that are not good, which nobody needs either.
+        // QEMU refuses to resize a disk with invalid dirty bitmaps, and those bitmaps are useless
+        // anyway.
         let bad = node.bitmaps.iter().filter(|(_, good)| !**good);
         let bad: Vec<&str> = bad.map(|(name, _)| name.as_str()).collect();
         node.forget(monitor, &bad).await?;
@@ -88,13 +91,14 @@ pub async fn grow(monitor: &Monitor, disk: &VolumeDisk) -> Result<(), MonitorErr
     Ok(())
 }
 
-/// Makes a disk of what is in a file; it appears whole, and lasts once its directory is written.
+/// Creates a volume disk from a raw image. The disk appears atomically, and is durable once its
+/// directory is synced.
 pub async fn from_raw(image_tool: &Path, raw: &Path, disk: &Path) -> Result<(), LaunchError> {
     delta::from_raw(image_tool, raw, disk).await
 }
 
-/// By which [`revert`] knows a snapshot: QEMU looks for a number first, and names may be numbers,
-/// too.
+/// Returns the snapshot id to pass to [`revert`]. A name would be ambiguous: QEMU matches ids
+/// first, and names may be numeric too.
 pub async fn number_of(
     image_tool: &Path,
     disk: &Path,
@@ -109,8 +113,8 @@ pub async fn number_of(
     })
 }
 
-/// Puts back what was in a disk that nobody has open, and its size. It must have no marks. Where
-/// this fails, but for a disk in use, that may be half done.
+/// Reverts the contents and size of a disk to a snapshot. The disk must be closed and have no dirty
+/// bitmaps. After any error except `DiskInUse`, the disk may be partly reverted.
 pub async fn revert(image_tool: &Path, disk: &Path, number: &str) -> Result<(), LaunchError> {
     let words = ["snapshot", "-q", "-a", number, &alone(disk, true)];
     let reverted = program::output(image_tool, "qemu-utils", words).await;
@@ -126,7 +130,7 @@ pub async fn snapshots(image_tool: &Path, disk: &Path) -> Result<Vec<VolumeSnaps
     }
 }
 
-/// Each with the number that the disk knows it by.
+/// Lists a disk's snapshots with their qcow2 ids.
 async fn listed(
     image_tool: &Path,
     disk: &Path,
@@ -145,7 +149,7 @@ async fn listed(
     read().ok_or_else(|| LaunchError::io("read the snapshots of", disk)(malformed.into()))
 }
 
-/// How `qemu-img` is told of a disk, so that it opens no other that the disk names.
+/// Returns a `json:` file name that makes `qemu-img` ignore any backing file in the disk's header.
 fn alone(disk: &Path, writes: bool) -> String {
     format!("json:{}", command_line::volumes::content_of("disk", writes, disk, false))
 }
@@ -162,7 +166,7 @@ mod tests {
     use std::ffi::OsStr;
     use std::fs;
 
-    /// Of a new volume, for a container VM that writes it.
+    /// Returns the disk of a new volume, for a container VM that writes to it.
     pub fn disk(datastore: &Path, number: u8, size: Bytes) -> VolumeDisk {
         let id = VolumeId::from_bytes([number; 16]);
         let folder = "main".to_owned();
@@ -245,7 +249,7 @@ mod tests {
                 }
                 1 => fs::remove_file(&path).unwrap(),
                 2 => fs::rename(&path, begun(&path)).unwrap(),
-                // It had its name, and no content yet when the power went.
+                // Power failed after the file got its name, but before it had content.
                 3 => fs::write(&path, "").unwrap(),
                 _ => fs::hard_link(&path, begun(&path)).unwrap(),
             }
@@ -285,7 +289,7 @@ mod tests {
         let tool = Path::new("qemu-img");
         fs::write(&raw, vec![1_u8; 1 << 20]).unwrap();
         from_raw(tool, &raw, &path).await.unwrap();
-        // Numbers of these are 1 and 2.
+        // The snapshots named "2" and "1" get the ids 1 and 2.
         for (name, size) in [("2", "2M"), ("1", "3M")] {
             let (image, snapshot) = (path.as_os_str(), ["snapshot", "-c", name].map(OsStr::new));
             let words = snapshot.into_iter().chain([image]);

@@ -10,7 +10,7 @@ use tokio::sync::watch;
 
 #[derive(Debug, Default)]
 pub struct Disks {
-    /// With the machines that opened each.
+    /// The lock holders of each disk.
     held: DashMap<PathBuf, Vec<DiskLockHolder>>,
     pub kept: DashMap<VolumeId, SimulatedDiskState>,
 }
@@ -20,7 +20,7 @@ pub struct Disks {
 pub struct SimulatedDiskState {
     pub snapshots: Vec<VolumeSnapshot>,
     pub marks: BTreeMap<String, bool>,
-    /// Where it is being copied to.
+    /// Target path of a mirror in progress.
     pub copy: Option<PathBuf>,
 }
 
@@ -32,7 +32,8 @@ struct DiskLockHolder {
 }
 
 impl Disks {
-    /// Opens all of `disks`, each told with whether it is written, or none.
+    /// Locks all of `disks`, or none on a conflict. Each entry is a path and whether the disk is
+    /// opened for writing.
     pub fn open(
         &self,
         disks: &[(PathBuf, bool)],
@@ -52,7 +53,7 @@ impl Disks {
         Ok(())
     }
 
-    /// Lets go of all that were opened with `ended`.
+    /// Releases all locks that were taken with `ended`.
     pub fn close(&self, ended: &watch::Receiver<Option<ProcessEnd>>) {
         for mut holders in self.held.iter_mut() {
             holders.retain(|holder| !holder.ended.same_channel(ended));

@@ -15,7 +15,8 @@ const SIGTERM: u8 = 15;
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct SimulatedExecs(BTreeMap<u32, Cat>);
 
-/// It says no more than it has credit for, as an agent does, and takes no more than it can say.
+/// A simulated `cat`. Like the real agent, it sends output only within its credit. It grants stdin
+/// credit only for data that it has echoed.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Cat {
     held: VecDeque<Vec<u8>>,
@@ -46,7 +47,7 @@ impl Cat {
 }
 
 impl SimulatedExecs {
-    /// What follows from what the node says, in order.
+    /// Handles a message from the node and returns the responses, in order.
     pub fn hear(&mut self, exec: u32, say: ToExec) -> Vec<FromExec> {
         match say {
             ToExec::Start(process) => return self.start(exec, &process),
@@ -62,7 +63,7 @@ impl SimulatedExecs {
             ToExec::Stdin(bytes) => cat.held.push_back(bytes),
             ToExec::OutputCredit { upto } => cat.credit = upto,
             ToExec::Eof => cat.eof = true,
-            // Nobody reads it any more.
+            // The client has detached, so output needs no more credit.
             ToExec::Leave => (cat.eof, cat.credit) = (true, u64::MAX),
             ToExec::Start(_) | ToExec::Errand(_) | ToExec::Resize { .. } => {}
         }

@@ -14,19 +14,21 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::{oneshot, watch};
 use tokio::task::AbortHandle;
 
-/// Between two blanks.
+/// Interval between padding bytes.
 const TICK: Duration = Duration::from_millis(100);
 
 /// An outgoing or incoming state transfer.
 #[derive(Debug)]
 pub struct StateTransfer {
     task: AbortHandle,
-    /// When that was over; without a sender if it failed.
+    /// Completion time of the transfer. The sender is dropped without a value if the transfer
+    /// fails.
     done: watch::Receiver<Option<Timestamp>>,
 }
 
 impl SimulatedVm {
-    /// Has a guest that has not begun read another's state from the stream that is answered.
+    /// Starts an incoming migration, and returns the stream from which the paused guest reads the
+    /// source's state.
     pub(super) fn listen(&self) -> Box<dyn GuestStream> {
         let (ours, mut theirs) = tokio::io::duplex(super::PIPE);
         let controls = self.controls.clone();

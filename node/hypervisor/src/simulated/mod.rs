@@ -57,7 +57,7 @@ use std::sync::{Arc, Mutex};
 use tokio::io::DuplexStream;
 use tokio::sync::{mpsc, watch};
 
-/// What a connection to the agent's port holds on its way.
+/// Buffer size of the in-memory streams to a simulated VM.
 const PIPE: usize = 64 << 10;
 
 #[derive(Debug)]
@@ -79,22 +79,23 @@ impl Simulated {
         Simulated { syslog, ..self }
     }
 
-    /// What was ordered of the machine last launched in `run_directory`.
+    /// Returns the launch plan of the last VM launched in `run_directory`.
     pub fn plan_in(&self, run_directory: &Path) -> Option<LaunchPlan> {
         self.machines.get(run_directory).map(|machine| machine.plan.clone())
     }
 
-    /// What the machine last launched in `run_directory` weighs.
+    /// Returns a receiver for the shares of the last VM launched in `run_directory`.
     pub fn shares_in(&self, run_directory: &Path) -> Option<watch::Receiver<Shares>> {
         self.machines.get(run_directory).map(|machine| machine.shares.subscribe())
     }
 
-    /// How many machines run.
+    /// Returns the number of running VMs.
     pub fn running(&self) -> usize {
         self.machines.iter().filter(|machine| machine.ended.borrow().is_none()).count()
     }
 
-    /// One that is `awaiting` another's state is halted, and has no disks yet.
+    /// Starts a simulated VM. If `awaiting` an incoming migration, the VM starts paused and does
+    /// not lock its disks yet.
     fn begin(&self, plan: &LaunchPlan, awaiting: bool) -> Result<Arc<SimulatedVm>, LaunchError> {
         let script = Script::of(&plan.spec);
         if script.begins_with(ScriptStep::FailLaunch) {
@@ -128,7 +129,7 @@ impl Simulated {
     }
 }
 
-/// Each with whether it is written.
+/// Returns the path of each disk in `plan`, and whether the disk is writable.
 fn disks_of(plan: &LaunchPlan) -> Vec<(PathBuf, bool)> {
     let volumes = plan.volumes.iter().map(|disk| (disk.path(), disk.writes));
     volumes.chain([(plan.delta.clone(), true)]).collect()
@@ -162,7 +163,7 @@ impl Hypervisor for Simulated {
         &self.syslog
     }
 
-    /// Nothing runs, so nothing is short; orders are kept, see [`Simulated::plan_in`].
+    /// Shares are accepted and recorded, but have no effect. See [`Simulated::plan_in`].
     fn weighs(&self) -> bool {
         true
     }
@@ -204,7 +205,7 @@ impl Hypervisor for Simulated {
         }
     }
 
-    /// Nothing is made ahead here.
+    /// Does nothing, because the simulator has no templates.
     fn expect_kind(&self, _: &berth_model::availability::witness::MachineKind) {}
 
     async fn close(&self) {}
@@ -253,7 +254,7 @@ impl RunningVm for SimulatedVm {
         Ok(false)
     }
 
-    /// Scripts play on; only what [`Self::executing`] answers changes.
+    /// Only changes the result of [`Self::executing`]. The script keeps running.
     async fn pause(&self) -> Result<(), MonitorError> {
         self.executing.store(false, Ordering::Relaxed);
         Ok(())

@@ -18,9 +18,9 @@ use tokio::sync::watch;
 pub struct SimulatedDisk {
     disk: VolumeDisk,
     disks: Arc<Disks>,
-    /// The exit of the process that has the disk open.
+    /// Reports the exit of the process that has the disk open.
     ended: watch::Receiver<Option<ProcessEnd>>,
-    /// `None` for a machine's.
+    /// Releases the disk's lock on close. `None` if a VM has the disk open.
     closed: Option<watch::Sender<Option<ProcessEnd>>>,
 }
 
@@ -114,7 +114,7 @@ impl OpenDisk for SimulatedDisk {
         self.with(|_| ())
     }
 
-    /// The machine has both disks until its end.
+    /// After a switch to the copy, the VM holds the locks of both disks until it exits.
     async fn end_mirror(&self, with_copy: bool) -> Result<(), MonitorError> {
         if let Some(copy) = self.with(|kept| kept.copy.take())?
             && with_copy

@@ -20,7 +20,7 @@ pub enum ScriptStep {
     FailSetup,
     Missing,
     Mute,
-    /// Until a signal comes.
+    /// Runs until a signal arrives.
     Forever,
 }
 

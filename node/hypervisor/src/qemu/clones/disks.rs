@@ -9,7 +9,7 @@ use serde_json::json;
 use std::fs::File;
 use std::path::Path;
 
-/// Numbers of volumes' open files in the machine.
+/// First QEMU fd set id used for volume files.
 const VOLUMES: u32 = 20;
 
 /// The files to attach as the base and delta disks.
@@ -17,18 +17,18 @@ const VOLUMES: u32 = 20;
 pub struct DiskContents<'a> {
     pub base: &'a Path,
     pub delta: &'a Path,
-    /// What the delta stands on.
+    /// The empty backing file of the delta disk.
     pub blank: &'a Path,
-    /// Unless all of the delta may be lost with the host's power.
+    /// `false` if the whole delta disk may be lost when the host loses power.
     pub kept: bool,
-    /// Names for the monitor, of base and delta.
+    /// QEMU block node names of the base and delta disks.
     pub nodes: [&'static str; 2],
-    /// Numbers of open files from here on are free in the machine.
+    /// First fd set id to use. Ids from this value up must be unused in QEMU.
     pub first: u32,
 }
 
 impl DiskContents<'_> {
-    /// What the monitor is told to plug them.
+    /// Returns the QMP commands that attach the disk contents.
     pub fn plug(&self) -> Result<Vec<QmpCommand>, LaunchError> {
         let [base, delta] = self.nodes;
         let open = |path: &Path, write| {
@@ -54,7 +54,7 @@ impl DiskContents<'_> {
         Ok(commands)
     }
 
-    /// What it is told to take them away again.
+    /// Returns the QMP commands that detach the disk contents.
     pub fn unplug(&self) -> Vec<QmpCommand> {
         let [base, delta] = self.nodes;
         let mut commands = Vec::new();
@@ -69,9 +69,10 @@ impl DiskContents<'_> {
     }
 }
 
-/// Plugs disks that a template has no devices for.
+/// Hot-plugs volume disks, for which a template has no devices.
 pub async fn plug(monitor: &Monitor, disks: &[VolumeDisk]) -> Result<(), LaunchError> {
-    // One after the other: QEMU does not say which disk it is that another process holds.
+    // Open the disks one at a time: QEMU's error does not name the disk that another process has
+    // locked.
     for (disk, number) in disks.iter().zip(VOLUMES..) {
         let file_path = disk.path();
         let (file, direct) = direct_io::open(&file_path, disk.writes).await?;
@@ -87,12 +88,12 @@ pub async fn plug(monitor: &Monitor, disks: &[VolumeDisk]) -> Result<(), LaunchE
     monitor.execute_all(commands).await.map_err(LaunchError::Monitor)
 }
 
-/// How QEMU finds a file that it was given open.
+/// Returns the path by which QEMU opens a file passed in an fd set.
 pub fn path(number: u32) -> String {
     format!("/dev/fdset/{number}")
 }
 
-/// Puts other content behind a disk, whose device stays.
+/// Returns the command that attaches block node `node` to the disk's existing device.
 fn exchange(disk: Disk, node: &str) -> QmpCommand {
     let path = format!("/machine/peripheral/{}", disk.device_id());
     QmpCommand::new("qom-set", json!({ "path": path, "property": "drive", "value": node }))

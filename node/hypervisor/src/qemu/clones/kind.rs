@@ -13,7 +13,7 @@ use std::fmt;
 pub struct TemplateKind {
     pub vcpus: u64,
     pub memory: Bytes,
-    /// As QEMU names it.
+    /// QEMU's name for the CPU model.
     pub cpu_model: String,
     pub network: NetworkBackend,
 }
@@ -32,28 +32,29 @@ impl fmt::Display for TemplateKind {
 /// A shared template keeps every page that any clone touches, and grows to the size of a whole VM.
 /// Larger VMs therefore load a private copy of the pages in use.
 const SHARED_MAX: Bytes = Bytes::gib(1);
-/// That copy grows by a 64th of the VM's memory. Beyond this size, it takes more than a GiB.
+/// Largest VM that can be cloned. A private copy of a template grows by 1/64 of the VM's memory, so
+/// it exceeds 1 GiB above this size.
 const MEMORY_MAX: Bytes = Bytes::gib(64);
 
 /// The reason a VM boots instead of starting as a clone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ColdBootReason {
-    /// Its container asks for it.
+    /// The container requests a cold boot.
     Asked,
-    /// It is bound to several NUMA nodes, which a guest learns of while it boots.
+    /// The VM is bound to several NUMA nodes, and a guest discovers NUMA topology only at boot.
     Numa,
-    /// It has more memory than may be held for nothing.
+    /// The VM has more memory than the limit for clones.
     Large,
-    /// This node makes no clones.
+    /// Cloning is disabled on this node.
     Off,
-    /// The template of its kind is not there yet, or has not shown that it is of use.
+    /// The template for the VM's kind does not exist yet, or has not been verified.
     NoTemplate,
-    /// A clone was tried and came to nothing.
+    /// Starting a clone failed.
     Failed,
 }
 
 impl ColdBootReason {
-    /// As metrics and logs name it.
+    /// Returns the label used in metrics and logs.
     pub const fn name(self) -> &'static str {
         match self {
             ColdBootReason::Asked => "asked",
@@ -81,7 +82,7 @@ impl TemplateKind {
         }
     }
 
-    /// `None` if such machines boot.
+    /// Returns the template kind for VMs of `kind`, or `None` if they are too large to clone.
     pub fn expected(kind: &MachineKind) -> Option<TemplateKind> {
         (kind.memory <= MEMORY_MAX).then(|| TemplateKind {
             vcpus: kind.vcpus,
@@ -91,7 +92,7 @@ impl TemplateKind {
         })
     }
 
-    /// Of the machine of a plan, or why it is of none.
+    /// Returns the template kind of the plan's VM, or the reason why the VM must boot cold.
     pub fn of(plan: &LaunchPlan) -> Result<TemplateKind, ColdBootReason> {
         if plan.spec.labels.get(BOOT_LABEL).is_some_and(|value| value == COLD_BOOT) {
             return Err(ColdBootReason::Asked);

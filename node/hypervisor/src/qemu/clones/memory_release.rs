@@ -19,22 +19,23 @@ use std::io;
 use std::os::fd::RawFd;
 use std::os::unix::fs::MetadataExt as _;
 
-/// No descriptor has it.
+/// Placeholder that matches no file descriptor.
 pub const UNKNOWN: RawFd = -1;
 
-/// Whether this node can see what its hypervisors have open. Those of a node that is root are other users'.
+/// Whether this node can inspect the open files of its QEMU processes. A root node runs QEMU as
+/// other users, so it needs `CAP_SYS_PTRACE`.
 pub fn is_possible() -> bool {
     let may_look = |rights: CapabilitySet| rights.contains(CapabilitySet::SYS_PTRACE);
     !rustix::process::geteuid().is_root()
         || rustix::thread::capabilities(None).is_ok_and(|rights| may_look(rights.effective))
 }
 
-/// The numbers under which a process has this file open.
+/// Returns the descriptors under which process `pid` has `file` open.
 pub fn descriptors_of(file: &fs::Metadata, pid: u32) -> io::Result<Vec<RawFd>> {
     let mut numbers = Vec::new();
     for entry in fs::read_dir(format!("/proc/{pid}/fd"))? {
         let entry = entry?;
-        // One may have been closed meanwhile.
+        // The descriptor may have been closed since the directory was read.
         let Ok(open) = fs::metadata(entry.path()) else { continue };
         if (open.dev(), open.ino()) == (file.dev(), file.ino()) {
             numbers.extend(entry.file_name().to_str().and_then(|name| name.parse::<RawFd>().ok()));
@@ -43,8 +44,8 @@ pub fn descriptors_of(file: &fs::Metadata, pid: u32) -> io::Result<Vec<RawFd>> {
     Ok(numbers)
 }
 
-/// From now on `fallocate` on this descriptor succeeds and does nothing, for the calling thread and all that it
-/// starts. Neither allocates nor locks.
+/// Installs a seccomp filter that makes `fallocate` on `descriptor` succeed without effect, for the
+/// calling thread and its future children. Does not allocate or take locks.
 pub fn stub_fallocate(descriptor: RawFd) -> io::Result<()> {
     const X86_64: u32 = 0xc000_003e;
     // Offsets in `struct seccomp_data`.
@@ -62,7 +63,7 @@ pub fn stub_fallocate(descriptor: RawFd) -> io::Result<()> {
         unless(libc::SYS_fallocate as u32, 3),
         load(FIRST_ARGUMENT),
         unless(descriptor.cast_unsigned(), 1),
-        // With error number 0.
+        // An errno of 0 makes the call succeed.
         answer(libc::SECCOMP_RET_ERRNO),
         answer(libc::SECCOMP_RET_ALLOW),
     ];
@@ -86,7 +87,7 @@ mod tests {
     #[test]
     fn holes_are_pretended_in_one_file_and_punched_in_all_others() {
         let files = [(); 2].map(|()| tempfile::tempfile().unwrap());
-        // The filter ends with its thread.
+        // Use a separate thread, because the filter lasts until its thread exits.
         let first_bytes = std::thread::spawn(move || {
             stub_fallocate(files[0].as_raw_fd()).unwrap();
             files.map(|mut file| {

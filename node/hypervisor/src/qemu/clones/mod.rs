@@ -72,14 +72,14 @@ use template::Template;
 use tokio::sync::{Notify, watch};
 use warm_up::WarmUpDisks;
 
-/// What a node is told about its clones.
+/// A node's configuration for clones.
 #[derive(Clone, Debug)]
 pub struct ClonesOptions {
-    /// Where templates are kept; several nodes of one machine may share it.
+    /// Template directory. Several nodes on one host may share it.
     pub templates: PathBuf,
-    /// On the file system of the run directories.
+    /// Directory for spares. Must be on the same file system as the run directories.
     pub spares: PathBuf,
-    /// `None`: every machine boots by itself.
+    /// Warm pool limits. `None` disables cloning, so every VM boots cold.
     pub limits: Option<PoolLimits>,
     /// A kind that is prepared before its first start. The CPU model `auto` means the model of the
     /// last launch, or else the host's CPU level.
@@ -87,7 +87,7 @@ pub struct ClonesOptions {
     pub metrics: CloneMetrics,
 }
 
-/// Clones of one node.
+/// The templates and warm pool of one node.
 #[derive(Debug)]
 pub struct Clones {
     workshop: CloneFactory,
@@ -98,11 +98,11 @@ pub struct Clones {
     changed: Notify,
     /// Notified after each task of the pool manager.
     task_done: Notify,
-    /// Each start in progress holds a clone.
+    /// Counts starts in progress: each holds a clone of this guard.
     starts: StartGuard,
-    /// Set when starts overlap, until none is in progress.
+    /// Set when starts overlap, and cleared once no start is in progress.
     in_burst: AtomicBool,
-    /// Nothing is to be made.
+    /// `true` while the pool manager has no work left.
     settled: watch::Sender<bool>,
     keeper: Mutex<Option<tokio::task::JoinHandle<()>>>,
 }
@@ -121,7 +121,8 @@ struct CloneFactory {
 }
 
 impl Clones {
-    /// Ends what an earlier node left, and begins to make what is usual here.
+    /// Stops the spares left by a previous node process and starts the pool manager, which prepares
+    /// the known template kinds.
     pub async fn open(
         qemu: &QemuOptions,
         machine: MachineConfig,
@@ -176,8 +177,8 @@ impl Clones {
         Ok(clones)
     }
 
-    /// Counts a start as in progress, and waits up to `timeout` for its template. Creating one costs
-    /// little more than one cold boot.
+    /// Counts a start as in progress, and waits up to `timeout` for its template. Creating a
+    /// template costs little more than one cold boot.
     pub async fn begin_start(&self, plan: &LaunchPlan, timeout: Duration) -> StartGuard {
         self.in_burst.fetch_or(self.starts.others() > 0, Relaxed);
         let guard = self.starts.clone();
@@ -198,8 +199,8 @@ impl Clones {
         }
     }
 
-    /// A machine for a plan that has begun to run, or why it has to boot. An error says that booting would
-    /// not help.
+    /// Starts the VM of `plan` as a clone, or returns the reason why it must boot cold. The outer
+    /// error means that a cold boot would fail too.
     pub async fn start(
         &self,
         plan: &LaunchPlan,
@@ -230,7 +231,8 @@ impl Clones {
         })
     }
 
-    /// Makes the template and spares of a kind, unless that would take the place of one that is in use.
+    /// Schedules the creation of a template and spares for `kind`, unless that would evict another
+    /// kind.
     pub fn expect_kind(&self, kind: &MachineKind) {
         let Some(kind) = TemplateKind::expected(kind).filter(|_| self.limits.is_some()) else {
             return;
@@ -245,17 +247,17 @@ impl Clones {
         }
     }
 
-    /// Waits until nothing more is to be made ahead.
+    /// Waits until the pool manager has no more templates or spares to create.
     pub async fn stocked(&self) {
-        // Its sender is held here.
+        // Cannot fail: `self` owns the sender.
         let _ = self.settled.subscribe().wait_for(|settled| *settled).await;
     }
 
-    /// Ends all spares; none is made any more.
+    /// Stops the pool manager and all spares.
     pub async fn close(&self) {
         let keeper = self.keeper.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(keeper) = keeper {
-            // What it was making ends with it.
+            // Aborting the task also kills any VM that it was creating.
             keeper.abort();
             let _ = keeper.await;
         }
@@ -285,7 +287,8 @@ impl Clones {
         }
     }
 
-    /// Takes note of the demand; a bound machine has to be made where it is to run.
+    /// Records demand for `kind` and returns its template and, if requested, a spare. A NUMA-bound
+    /// VM cannot use a spare, because it must be created on its NUMA node.
     fn take(&self, kind: &TemplateKind, spare: bool) -> (Option<Template>, Option<Spare>) {
         let mut shelves = self.lock_pools();
         let shelf = shelves.entry(kind.clone()).or_insert_with(KindPool::new);
@@ -313,7 +316,7 @@ impl CloneFactory {
             .map_err(LaunchError::io("create a spare VM in", &self.spares))
     }
 
-    /// Starts a hypervisor on a bench, with `files` open.
+    /// Starts QEMU in a spare's directory, passing it `files` as open descriptors.
     async fn spawn(
         &self,
         bench: &Path,
@@ -329,7 +332,8 @@ impl CloneFactory {
     }
 }
 
-/// Shared memory is not part of a machine's state, and events tell when that has moved.
+/// Migration capabilities for templates: leave shared memory out of the saved state, and report
+/// progress through events.
 fn capabilities() -> serde_json::Value {
     let on = |name: &str| json!({ "capability": name, "state": true });
     json!({ "capabilities": [on("x-ignore-shared"), on("events")] })

@@ -13,38 +13,40 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Between looks where nothing happens.
+/// Polling interval of the pool manager while it is idle.
 const TICK: Duration = Duration::from_secs(5);
-/// What failed is tried again after this.
+/// Backoff after a failure to create a template or spare.
 const RETRY: Duration = Duration::from_secs(30);
-/// Kinds of which templates are kept in memory, each some 80 MiB: the one that nobody used for longest makes way.
+/// Maximum number of templates kept in memory, at about 80 MiB each. The least recently used kind
+/// is evicted.
 pub const KINDS_MAX: usize = 8;
 
 /// The template and spares of one kind.
 #[derive(Debug)]
 pub struct KindPool {
     template: Option<Template>,
-    /// A machine of it rehearsed, the last time that one was tried.
+    /// Whether the last VM restored from the template completed its warm-up.
     proven: bool,
     pub spares: Vec<Spare>,
-    /// When machines of the kind were started, the last [`pool_sizing::WINDOW`] of them.
+    /// Start times of this kind's VMs within the last [`pool_sizing::WINDOW`].
     taken: VecDeque<Instant>,
     used: Instant,
     failed: Option<Instant>,
 }
 
 impl KindPool {
-    /// Of a kind that is asked for, or surely will be.
+    /// Creates an empty pool for a kind that was requested or is expected.
     pub fn new() -> KindPool {
         let (taken, used) = (VecDeque::new(), Instant::now());
         KindPool { template: None, proven: false, spares: Vec::new(), taken, used, failed: None }
     }
 
-    /// A template only if it has shown that it is of use: nobody is to wait for a machine that never speaks.
+    /// Records a start, and returns the template and, if requested, a spare. An unverified template
+    /// is withheld, so that no start waits for a guest that never responds.
     pub fn take(&mut self, spare: bool) -> (Option<Template>, Option<Spare>) {
         self.used = Instant::now();
         self.taken.push_back(self.used);
-        // The one that was made last: what it touched is still in the processor's caches.
+        // Take the newest spare: its memory is most likely still in the CPU caches.
         let last = if spare { self.spares.iter().rposition(Spare::lives) } else { None };
         let spare = last.map(|at| self.spares.remove(at));
         (self.template.clone().filter(|_| self.proven), spare)
@@ -66,7 +68,7 @@ impl KindPool {
         !self.proven && self.failed.is_none() && ahead.count() < 2
     }
 
-    /// The pending kind with the highest is prepared first.
+    /// The pending kind with the highest priority is prepared first.
     fn priority(&self) -> impl Ord + use<> {
         (self.failed.is_none(), self.template.is_some(), self.used)
     }
@@ -79,7 +81,7 @@ impl KindPool {
         KindUsage { ready, cost, recent, since: Some(self.used.elapsed()) }
     }
 
-    /// Takes out those that ended by themselves.
+    /// Removes and returns the spares whose process has exited.
     fn dead(&mut self) -> Vec<Spare> {
         self.spares.extract_if(.., |spare| !spare.lives()).collect()
     }
@@ -97,7 +99,7 @@ enum PoolTask {
     Wait,
 }
 
-/// Goes on for as long as the node has its clones.
+/// Runs the pool manager until [`Clones`] is dropped.
 pub async fn manage_pools(clones: Weak<Clones>) {
     loop {
         let Some(held) = clones.upgrade() else { return };
@@ -184,7 +186,7 @@ impl Clones {
         };
         let took = begun.elapsed();
         let mut shelves = self.lock_pools();
-        // The node ends, or others were used since: what was made is dropped, and ends with it.
+        // The node is shutting down or the kind was evicted. Dropping the result kills its VM.
         let Some(shelf) = shelves.get_mut(&kind) else { return };
         match made {
             Ok((what, template, spare)) => {
@@ -205,7 +207,7 @@ impl Clones {
     }
 }
 
-/// Of the host, without what it could only get by taking it from others.
+/// Returns the host's `MemAvailable`, or 0 if it cannot be read.
 fn free_memory() -> Bytes {
     let text = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
     let line = text.lines().find_map(|line| line.strip_prefix("MemAvailable:"));

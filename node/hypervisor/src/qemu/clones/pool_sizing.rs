@@ -11,35 +11,36 @@ use std::time::Duration;
 
 pub const WINDOW: Duration = Duration::from_secs(60);
 pub const USAGE_RETENTION: Duration = Duration::from_secs(600);
-/// Just after a start none is begun, unless none stands ready: a hypervisor makes way for others only once it
-/// answers.
+/// Quiet period after a start, during which no spare is created unless the kind has none ready. A
+/// new QEMU process yields the CPU to others only once its monitor responds.
 pub const CALM: Duration = Duration::from_millis(250);
-/// A kind whose spares use more memory than this keeps only one.
+/// A kind whose spares each use more memory than this keeps only one spare.
 const CHEAP: Bytes = Bytes::mib(64);
-/// Spares take at most this part of what would be free without them.
+/// Spares are created up to 1/N of the memory that would be free without them.
 const PART: u64 = 4;
-/// They are ended where they take more than this, so that none is made and ended by turns.
+/// Spares are stopped above 1/N of the memory that would be free without them. The gap to the
+/// creation limit prevents flapping.
 const PART_HELD: u64 = 3;
 
 /// The operator's limits on the warm pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PoolLimits {
-    /// Of a kind that was used lately; 0 to [`Self::most`].
+    /// Minimum number of spares for a recently used kind, from 0 to [`Self::most`].
     pub idle: usize,
-    /// Of all kinds together; 0 keeps none.
+    /// Maximum number of spares across all kinds. 0 keeps no spares.
     pub most: usize,
 }
 
 /// The demand for one kind and its current spares.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KindUsage {
-    /// Spares that stand ready.
+    /// Number of ready spares.
     pub ready: usize,
-    /// The memory that each of them uses.
+    /// Memory used by each spare.
     pub cost: Bytes,
-    /// Machines of the kind that were started within [`WINDOW`].
+    /// Number of VMs of this kind started within [`WINDOW`].
     pub recent: usize,
-    /// Since the last one was; `None` if there never was one.
+    /// Time since the kind was last used, or `None` if it never was.
     pub since: Option<Duration>,
 }
 
@@ -59,12 +60,13 @@ impl KindUsage {
 pub enum PoolStep {
     Make(usize),
     End(usize),
-    /// There will be something to make when it is calm again.
+    /// A spare is needed, but its creation must wait for a quiet period without starts.
     Wait,
     Nothing,
 }
 
-/// `free` is the host's memory that nobody uses, not even spares that stand ready.
+/// Decides the next change to the warm pool. `free` is the host's available memory, which excludes
+/// the memory used by ready spares.
 pub fn step(uses: &[KindUsage], limits: PoolLimits, free: Bytes) -> PoolStep {
     let ready: usize = uses.iter().map(|one| one.ready).sum();
     let held: u64 = uses.iter().map(|one| one.cost.0 * one.ready as u64).sum();
@@ -137,7 +139,7 @@ mod tests {
     fn neither_the_limit_nor_free_memory_is_exceeded() {
         assert_eq!(check(&[used(6, 50)]), PoolStep::Nothing);
         assert_eq!(step(&[used(3, 50)], LIMITS, Bytes::mib(100)), PoolStep::End(0));
-        // Three take 192 MiB themselves.
+        // Three spares use 192 MiB.
         assert_eq!(step(&[used(3, 50)], LIMITS, Bytes::mib(383)), PoolStep::End(0));
         assert_eq!(step(&[used(3, 50)], LIMITS, Bytes::mib(384)), PoolStep::Nothing);
         assert_eq!(step(&[used(3, 50)], LIMITS, Bytes::mib(831)), PoolStep::Nothing);
@@ -167,7 +169,6 @@ mod tests {
         assert_eq!(step(&[used(2, 0), large(1)], LIMITS, Bytes::gib(1)), PoolStep::End(1));
     }
 
-    /// From any stock the steps come to an end, within the limit.
     #[test]
     fn steps_end() {
         for (ready, recent) in [(0, 0), (9, 0), (0, 9), (9, 9), (3, 4)] {

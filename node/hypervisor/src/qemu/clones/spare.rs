@@ -29,13 +29,14 @@ use std::path::PathBuf;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-/// Number of the open log in the machine.
+/// QEMU fd set id of the log file.
 const LOG: u32 = 10;
 const RESTORE_LIMIT: Duration = Duration::from_secs(30);
-/// For so long one that is to stand ready makes way for others: a host that never rests gets its spares, too.
+/// Maximum time for which a spare is prepared at low priority, so that a constantly busy host still
+/// gets spares.
 const LOW_PRIORITY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Files that go with a machine; the pid file goes last.
+/// Files that move to the run directory at handover. The pid file moves last.
 const FILES: [&str; 6] = [
     sockets::AGENT,
     sockets::MONITOR,
@@ -50,7 +51,8 @@ const FILES: [&str; 6] = [
 pub enum RestorePurpose {
     /// A container start is waiting for the VM.
     Start,
-    /// It shows that its template is of use. Until one has, starts of its kind wait.
+    /// The VM verifies that a new template works. Starts of the template's kind wait for the
+    /// result.
     Proof,
     /// The VM is for the warm pool, and yields the CPU to more urgent work.
     Stock,
@@ -64,7 +66,8 @@ pub struct Spare {
 }
 
 impl CloneFactory {
-    /// Restores a machine and leaves it halted; one that nobody waits for has rehearsed by then.
+    /// Restores a VM from `template` and leaves it paused. The VM is also warmed up, unless a
+    /// container start is waiting for it.
     pub async fn spare(
         &self,
         kind: &TemplateKind,
@@ -72,7 +75,8 @@ impl CloneFactory {
         binding: Option<&NumaBinding>,
         purpose: RestorePurpose,
     ) -> Result<Spare, LaunchError> {
-        // The first machine of a template only shows under which number they open it.
+        // The first clone of a template only reveals the descriptor under which QEMU opens the
+        // template, so a second attempt is needed.
         let spare = match self.begin(kind, template, binding).await? {
             Some(begun) => begun,
             None => self.begin(kind, template, binding).await?.ok_or_else(|| {
@@ -96,8 +100,8 @@ impl CloneFactory {
         }
     }
 
-    /// Starts a hypervisor that waits for its state. `None` if it was ended again, for it would have pretended
-    /// holes in the wrong file.
+    /// Starts a QEMU process that waits for incoming state. Kills it and returns `None` if its
+    /// `fallocate` filter does not match the template's descriptor.
     async fn begin(
         &self,
         kind: &TemplateKind,
@@ -117,8 +121,8 @@ impl CloneFactory {
             .then(|| template.memory_number.load(Relaxed));
         let entrance = ProcessConfinement {
             processors: binding.map(NumaBinding::processors),
-            // What the guest writes is copied by small pages anyway; for the hypervisor's own small tables
-            // huge ones are 2 to 3 MiB of waste.
+            // Guest writes are copied in small pages anyway, and huge pages would waste 2 to 3 MiB
+            // on QEMU's own small tables.
             small_pages: kind.shares_memory(),
             pretended_holes,
             ..ProcessConfinement::default()
@@ -180,7 +184,8 @@ impl CloneFactory {
         self.stage.rehearse(&spare.bench.path, &spare.monitor, kind.network).await
     }
 
-    /// Through a socket, because QEMU 11 takes no open file.
+    /// Loads the template's state into the spare. Uses a socket, because QEMU 11 does not accept an
+    /// open file as the migration source.
     async fn restore(&self, spare: &Spare, template: &Template) -> Result<(), LaunchError> {
         let directory = &spare.bench.path;
         process::name(directory, &spare.bench.name).map_err(LaunchError::io("name", directory))?;
@@ -194,7 +199,8 @@ impl CloneFactory {
         ];
         spare.monitor.execute_all(commands).await.map_err(LaunchError::Monitor)?;
         let write = async {
-            // QEMU may close its end before the last bytes, which it does not need; the monitor tells the outcome.
+            // QEMU may close the socket before the last bytes, which it does not need. The monitor
+            // reports the outcome.
             let _ = tokio::io::copy_buf(&mut state, &mut stream).await;
             std::future::pending().await
         };
@@ -206,13 +212,13 @@ impl CloneFactory {
     }
 }
 
-/// The commands that hand a machine its disks and its log. Blocks.
+/// Opens the plan's disks and log, and returns the QMP commands that pass them to QEMU. Blocking.
 fn open_files(plan: &LaunchPlan) -> Result<Vec<QmpCommand>, LaunchError> {
     let contents = DiskContents {
         base: &plan.base,
         delta: &plan.delta,
         blank: &delta::blank(&plan.datastore, plan.delta_size),
-        // Of one that is removed when it ends nobody looks for anything after a loss of power.
+        // An auto-remove container's delta disk need not survive a power loss.
         kept: !plan.spec.auto_remove,
         nodes: CONTENTS.map(|(_, node)| node),
         first: 1,
@@ -224,7 +230,7 @@ fn open_files(plan: &LaunchPlan) -> Result<Vec<QmpCommand>, LaunchError> {
 }
 
 impl Spare {
-    /// Makes it the machine of a plan, and lets it go on; it ends if it cannot be that.
+    /// Hands the spare over to the plan's run and resumes it. Kills the spare on failure.
     pub async fn become_machine(
         self,
         plan: &LaunchPlan,
@@ -251,7 +257,7 @@ impl Spare {
         let log = json!({ "id": "log", "backend": { "type": "file", "data": log } });
         commands.push(QmpCommand::new("chardev-add", log));
         commands.push(QmpCommand::new("device_add", command_line::log_device()));
-        // Its guest is halted until both are done.
+        // The guest stays paused until both steps have finished.
         let (admitted, plugged) =
             tokio::join!(entrance.admit(process.pid()), monitor.execute_all(commands));
         let admitted = admitted.and_then(|()| process.matter());
@@ -273,7 +279,7 @@ impl Spare {
         self.monitor.is_open()
     }
 
-    /// Ends it and removes what it had.
+    /// Kills the VM and removes its directory.
     pub async fn end(self) {
         self.process.end().await;
     }

@@ -34,7 +34,8 @@ impl Drop for SpareDirectory {
     }
 }
 
-/// Ends what an earlier node left; answers how many there were.
+/// Kills the spares left by a previous node process and removes their directories. Returns the
+/// number of VMs killed.
 pub fn sweep(spares: &Path) -> usize {
     let mut ended = 0;
     for entry in fs::read_dir(spares).into_iter().flatten().flatten() {

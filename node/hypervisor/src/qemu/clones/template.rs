@@ -34,23 +34,24 @@ use std::sync::atomic::AtomicI32;
 use std::time::Duration;
 use tokio::io::{BufReader, copy_buf};
 
-/// Raised when machines of one kind are laid out otherwise.
+/// Layout version. Increment it when the virtual hardware of a template kind changes.
 const LAYOUT: u32 = 2;
 const KIND_FILE: &str = "kind.json";
 const MEMORY_FILE: &str = "memory";
 const STATE_FILE: &str = "state";
-/// Templates on the disk.
+/// Maximum number of templates kept on disk.
 const KEPT_MAX: usize = 16;
 const COPY_BUFFER: usize = 1 << 20;
 const SAVE_LIMIT: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Debug)]
 pub struct Template {
-    /// Sealed: readable through any open descriptor, and permanently write-protected.
+    /// Guest memory in a sealed memfd: readable through any open descriptor, and permanently
+    /// write-protected.
     memory: Option<Arc<fs::File>>,
-    /// The rest of the machine.
+    /// The saved VM state, apart from shared memory.
     state: Arc<fs::File>,
-    /// Under which the latest of its clones opened `memory`, see [`memory_release`].
+    /// The descriptor under which the latest clone's QEMU opened `memory`. See [`memory_release`].
     pub memory_number: Arc<AtomicI32>,
 }
 
@@ -67,21 +68,23 @@ impl Template {
         Ok(Template { memory, state, memory_number: Arc::new(memory_release::UNKNOWN.into()) })
     }
 
-    /// The shared memory, if there is any, for one clone.
+    /// Returns the metadata of the shared memory file and a descriptor for one clone, or `None` if
+    /// this kind does not share memory.
     pub fn memory(&self) -> std::io::Result<Option<(fs::Metadata, fs::File)>> {
         let Some(memory) = &self.memory else { return Ok(None) };
         Ok(Some((memory.metadata()?, process::move_to_high_fd(&**memory)?.into())))
     }
 
-    /// Reads the state from its start, even if the template has been removed.
+    /// Opens the saved state for reading from the start. Works even if the template has been
+    /// removed.
     pub fn state(&self) -> std::io::Result<BufReader<tokio::fs::File>> {
         let file = fs::File::open(format!("/proc/self/fd/{}", self.state.as_raw_fd()))?;
         Ok(BufReader::with_capacity(COPY_BUFFER, file.into()))
     }
 }
 
-/// What a file holds, in memory that cannot be changed: QEMU opens a guest's memory for writing, also where
-/// it keeps what is written to itself, and one that is hijacked must not reach other guests through it.
+/// Copies a file into a sealed memfd. QEMU opens guest memory for writing even for a private
+/// mapping, and a compromised QEMU must not be able to modify other guests through it.
 fn sealed(path: &Path) -> std::io::Result<fs::File> {
     use rustix::fs::{MemfdFlags, SealFlags, SeekFrom, fcntl_add_seals, memfd_create, seek};
     use std::os::unix::fs::FileExt as _;
@@ -93,7 +96,7 @@ fn sealed(path: &Path) -> std::io::Result<fs::File> {
     let (mut buffer, nothing) = (vec![0; 1 << 20], [0_u8; PAGE]);
     let mut at = 0;
     loop {
-        // What was never written, which is most of a large memory, is not even read.
+        // Skip holes, which make up most of a large memory file.
         at = match seek(&source, SeekFrom::Data(at)) {
             Ok(at) => at,
             Err(rustix::io::Errno::NXIO) => break,
@@ -106,7 +109,7 @@ fn sealed(path: &Path) -> std::io::Result<fs::File> {
             if count == 0 {
                 return Err(std::io::ErrorKind::UnexpectedEof.into());
             }
-            // Pages that hold nothing take no memory.
+            // Skip zero pages, so that they use no memory.
             for (number, page) in buffer[..count].chunks(PAGE).enumerate() {
                 if *page != nothing[..page.len()] {
                     memory.write_all_at(page, at + (number * PAGE) as u64)?;
@@ -122,8 +125,9 @@ fn sealed(path: &Path) -> std::io::Result<fs::File> {
     Ok(memory)
 }
 
-/// All that makes a template of another host, boot or build useless here. `taps`: its network
-/// device is another one to the guest, too, for it offers more.
+/// Returns a string that identifies the host's boot, build and virtual hardware. A template is
+/// valid only for the same fingerprint. `taps` is included because a tap-backed NIC offers the
+/// guest more features.
 pub fn host_fingerprint(machine: &MachineConfig, version: &str, taps: bool) -> String {
     let stamp = |path: &Path| {
         use std::os::unix::fs::MetadataExt as _;
@@ -144,18 +148,18 @@ pub fn host_fingerprint(machine: &MachineConfig, version: &str, taps: bool) -> S
     format!("{LAYOUT} {version} {kind} {accelerator} {devices} {kernel} {initramfs} {boot}")
 }
 
-/// Name of the directory of a kind's template.
+/// Returns the directory name for the template of `kind`.
 fn key(surroundings: &str, kind: &TemplateKind) -> String {
     let TemplateKind { vcpus, memory, cpu_model, network } = kind;
     let about = format!("{surroundings} {vcpus} {} {cpu_model} {network:?}", memory.0);
-    // FNV-1a, which stays the same from build to build.
+    // FNV-1a, because the hash must be stable across builds.
     let hash = about.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
         (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3)
     });
     format!("{}m-{vcpus}c-{hash:016x}", memory.as_mib())
 }
 
-/// Removes the oldest templates where there are too many; nobody who has one open misses its files.
+/// Removes the oldest templates above the limit. Templates that are already open remain usable.
 fn prune(templates: &Path) {
     let mut found: Vec<_> = fs::read_dir(templates)
         .into_iter()
@@ -174,7 +178,8 @@ fn prune(templates: &Path) {
     }
 }
 
-/// Kinds of which there are templates, of whatever boot and build; those of others are removed.
+/// Returns the kinds of all templates on disk, and removes the templates with another host
+/// fingerprint. The result includes the kinds of removed templates.
 pub fn survey(templates: &Path, surroundings: &str) -> Vec<TemplateKind> {
     let mut kinds = Vec::new();
     for entry in fs::read_dir(templates).into_iter().flatten().flatten() {
@@ -192,7 +197,7 @@ pub fn survey(templates: &Path, surroundings: &str) -> Vec<TemplateKind> {
 }
 
 impl CloneFactory {
-    /// The template of a kind, made if there is none.
+    /// Opens the template for `kind`, creating it if necessary.
     pub async fn template(&self, kind: &TemplateKind) -> Result<Template, LaunchError> {
         let directory = self.templates.join(key(&self.surroundings, kind));
         if directory.join(KIND_FILE).is_file() {
@@ -209,7 +214,7 @@ impl CloneFactory {
         let named = made.and_then(|()| {
             fs::rename(&making, &directory).map_err(LaunchError::io("name", &directory))
         });
-        // What became a template is not there any more.
+        // Clean up after a failure. On success, the directory has been renamed.
         let _ = fs::remove_dir_all(&making);
         named?;
         let template = Template::open(&directory, kind).await;
@@ -217,7 +222,7 @@ impl CloneFactory {
         template
     }
 
-    /// One at a time on a machine; the others then find it made.
+    /// Takes the lock that serializes template creation among the nodes of a host.
     async fn turn(&self) -> Result<fs::File, LaunchError> {
         let path = self.templates.join("lock");
         let wait = {
@@ -236,7 +241,7 @@ impl CloneFactory {
     async fn make_template(&self, kind: &TemplateKind, making: &Path) -> Result<(), LaunchError> {
         let memory = making.join(MEMORY_FILE);
         let bench = self.spare_directory()?;
-        // It makes way for nobody: starts of its kind are waiting.
+        // Runs at normal priority, because starts of this kind are waiting.
         let entrance = self.jail.entrance(
             self.machine.user_network,
             kind.network,

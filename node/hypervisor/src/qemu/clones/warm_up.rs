@@ -24,23 +24,24 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-/// From the machine's start, on a host that has better to do. A longer boot deadline makes it longer.
+/// Minimum warm-up timeout, counted from the VM's start and sized for a busy host. A longer boot
+/// deadline extends it.
 pub const TIMEOUT: Duration = Duration::from_secs(120);
-/// Numbers of its open files in the machine.
+/// First QEMU fd set id used for the scratch disks.
 const FILES: u32 = 100;
 const DELTA_SIZE: Bytes = Bytes::mib(64);
 
 /// The location of the scratch disks for warm-ups.
 #[derive(Clone, Debug)]
 pub struct WarmUpDisks {
-    /// Laid out as a datastore is.
+    /// Has the same layout as a datastore.
     pub directory: PathBuf,
     pub makers: DiskTools,
     pub timeout: Duration,
 }
 
 impl WarmUpDisks {
-    /// Lets the machine run until it has rehearsed, and leaves it halted and empty.
+    /// Resumes the VM, runs the warm-up, and leaves the VM paused with no disk contents attached.
     pub async fn rehearse(
         &self,
         run_directory: &Path,
@@ -61,7 +62,7 @@ impl WarmUpDisks {
             first: FILES,
         };
         let plug = made.and_then(|()| contents.plug());
-        // It is open, and nobody else needs it.
+        // The delta disk is already open, so its path is not needed.
         std::fs::remove_dir_all(&own).map_err(LaunchError::io("remove", &own))?;
         let plug = plug?;
         monitor.execute("cont", json!(null)).await.map_err(LaunchError::Monitor)?;
@@ -78,7 +79,7 @@ impl WarmUpDisks {
         monitor.execute_all(commands).await.map_err(LaunchError::Monitor)
     }
 
-    /// An image with nothing in it.
+    /// Returns the path of an empty base image, creating it if necessary.
     async fn base(&self) -> Result<PathBuf, LaunchError> {
         let path = self.directory.join("nothing.squashfs");
         if path.exists() {
@@ -96,10 +97,10 @@ impl WarmUpDisks {
     }
 }
 
-/// Speaks to the agent until it says that it has rehearsed.
+/// Exchanges messages with the guest agent until it reports that the warm-up is complete.
 ///
-/// Its disks are plugged once it is there: a guest learns of a disk's size while it boots, and has to take
-/// each for as large as one may ever be.
+/// The disks are attached only after the agent is ready. A guest reads each disk's size at boot,
+/// and must see the maximum size of the placeholder disks.
 async fn run_requests(
     run_directory: &Path,
     monitor: &Monitor,
@@ -112,7 +113,7 @@ async fn run_requests(
     let mut buffer = vec![0; 16 << 10];
     let mut over = false;
     loop {
-        // What was heard is acknowledged before this ends.
+        // Flush acknowledgements for received messages before returning.
         while !endpoint.outgoing().is_empty() {
             let count = stream.write(endpoint.outgoing()).await?;
             endpoint.written(count);
@@ -157,7 +158,7 @@ async fn run_requests(
     }
 }
 
-/// What a container VM is told, in the same order.
+/// Returns the same requests, in the same order, that a container VM receives at start.
 fn warm_up_requests(network: NetworkBackend) -> [HostToGuest; 3] {
     let mut bytes = vec![0; 64];
     rand::rng().fill_bytes(&mut bytes);

@@ -4,7 +4,8 @@
 
 use berth_model::cluster::cpu::{CpuLevel, split_flags};
 
-/// Beyond x86-64-v3 itself: AES, carry-less multiplication and XSAVEOPT, which nearly all such CPUs have.
+/// The x86-64-v3 features, plus AES, carry-less multiplication and XSAVEOPT, which nearly all v3
+/// CPUs have.
 const V3: [&str; 12] = [
     "abm",
     "aes",
@@ -21,7 +22,7 @@ const V3: [&str; 12] = [
 ];
 const V4: [&str; 5] = ["avx512bw", "avx512cd", "avx512dq", "avx512f", "avx512vl"];
 
-/// What a level adds to the lowest, by QEMU's names.
+/// Returns QEMU's names of the features that `level` adds to x86-64-v2.
 pub fn features(level: CpuLevel) -> Vec<&'static str> {
     match level {
         CpuLevel::V2 => Vec::new(),

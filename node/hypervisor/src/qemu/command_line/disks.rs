@@ -7,7 +7,7 @@ use berth_model::guest::{BASE_SERIAL, DELTA_SERIAL};
 use serde_json::{Value, json};
 use std::path::Path;
 
-/// Names of disks' contents, the same in every container VM.
+/// QEMU block node names of the two disks, identical in every container VM.
 pub const CONTENTS: [(Disk, &str); 2] = [(Disk::Base, "base"), (Disk::Delta, "delta")];
 
 /// One of a container VM's own two disks.
@@ -20,7 +20,7 @@ pub enum Disk {
 impl Disk {
     pub const ALL: [Disk; 2] = [Disk::Base, Disk::Delta];
 
-    /// Of the device, for the monitor.
+    /// Returns the QEMU device id.
     pub fn device_id(self) -> &'static str {
         match self {
             Disk::Base => "base-disk",
@@ -28,7 +28,7 @@ impl Disk {
         }
     }
 
-    /// Of what stands in for the disk's content where there is none.
+    /// Returns the name of the placeholder block node that is used while the disk has no content.
     pub fn empty_node(self) -> &'static str {
         match self {
             Disk::Base => "no-base",
@@ -36,8 +36,8 @@ impl Disk {
         }
     }
 
-    /// What QEMU is to read and write, under this name. `kept` unless all of it may be lost with the host's
-    /// power.
+    /// Returns the blockdev options that open `file` as block node `node`. If `durable` is false, a
+    /// delta disk ignores flushes and may be lost when the host loses power.
     pub fn content(self, node: &str, file: &Path, kept: bool) -> Value {
         let mut file = json!({ "driver": "file", "filename": path_text(file), "locking": "on" });
         match self {
@@ -70,12 +70,12 @@ impl Disk {
 }
 
 impl LaunchPlan {
-    /// What is in this disk of its machine.
+    /// Returns the blockdev options for one of the VM's two disks.
     pub fn content(&self, disk: Disk, node: &str) -> Value {
         match disk {
             Disk::Base => disk.content(node, &self.base, true),
             Disk::Delta => {
-                // Of one that is removed when it ends nobody looks for anything after a loss of power.
+                // An auto-remove container's delta disk need not survive a power loss.
                 let mut content = disk.content(node, &self.delta, !self.spec.auto_remove);
                 content["backing"] = blank(&delta::blank(&self.datastore, self.delta_size));
                 content
@@ -84,8 +84,9 @@ impl LaunchPlan {
     }
 }
 
-/// What a delta stands on. It is told, for a guest that broke out may have written any name into the delta's own
-/// file, and QEMU would open that as root.
+/// Returns the blockdev options for a delta disk's backing file. The file is named explicitly,
+/// because an escaped guest could write any path into the qcow2 header, and QEMU would open that
+/// path as root.
 pub fn blank(file: &Path) -> Value {
     json!({
         "driver": "qcow2", "read-only": true, "backing": null,

@@ -3,10 +3,10 @@
 use berth_model::Bytes;
 use berth_model::cluster::host::Accelerator;
 
-/// The guest kernel's command line.
+/// Returns the guest kernel's command line.
 ///
-/// Under translation the calibration loops cost most of a second and go wrong on a busy host, so
-/// their results are handed in; a translated guest reads the host's own time stamp counter.
+/// Under TCG, the kernel's calibration loops take most of a second and give wrong results on a busy
+/// host, so the results are passed as parameters. A TCG guest reads the host's TSC directly.
 pub fn kernel_command_line(accelerator: Accelerator, tsc_khz: Option<u64>) -> String {
     let mut line = String::from("console=ttyS0 quiet panic=-1 8250.nr_uarts=1 audit=0");
     match accelerator {
@@ -30,12 +30,14 @@ pub fn kernel_command_line(accelerator: Accelerator, tsc_khz: Option<u64>) -> St
 /// is translated again.
 #[derive(Clone, Copy, Debug)]
 pub enum TcgOptions {
-    /// The code of a boot is not needed again, and an ordinary container's fits in 32 MiB.
+    /// For a cold boot. Boot code is not needed again, and a typical container's code fits in 32
+    /// MiB.
     Boot,
-    /// The warm-up deliberately leaves 30 MiB of translated code. The container's own code needs
-    /// additional space.
+    /// For a clone. The warm-up deliberately leaves 30 MiB of translated code, and the container's
+    /// own code needs additional space.
     Clone,
-    /// A guest with this much memory, more than 1 GiB, runs large programs such as Docker Engine.
+    /// For a guest with more than 1 GiB of memory, which is assumed to run large programs such as
+    /// Docker Engine.
     Large(Bytes),
 }
 

@@ -33,44 +33,44 @@ use std::ffi::OsString;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-/// Slots behind which devices sit or can be plugged later: base, delta, nic, volumes, and room. There is no
-/// entropy device: the node seeds a guest through its agent.
+/// Number of PCIe root ports, for the base disk, delta disk, NIC, volumes and later hot-plugging.
+/// There is no entropy device: the node seeds a guest through its agent.
 const ROOT_PORTS: u32 = 6;
 
-/// What a guest that is made ahead takes its disks to have room for: its file systems know better, and a
-/// disk that is exchanged below it never outgrows this.
+/// Size of the placeholder disks of a template or spare. The guest sees this size at boot, and no
+/// disk attached later exceeds it. File systems use their own recorded size.
 const ROOM: u64 = 16 << 40;
 
-/// From this size on, a machine has room for the packed kernel, the unpacked one and the initramfs.
+/// Minimum VM memory that holds the compressed kernel, the decompressed kernel and the initramfs.
 const UNPACKS_KERNEL: Bytes = Bytes::mib(128);
 
 /// The settings shared by every container VM of a host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MachineConfig {
-    /// Such as `pc-q35-7.2`.
+    /// QEMU machine type, such as `pc-q35-7.2`.
     pub machine_type: String,
     pub accelerator: Accelerator,
     pub kernel: PathBuf,
-    /// For machines without room to unpack `kernel` themselves.
+    /// Uncompressed kernel, for VMs with too little memory to decompress `kernel`.
     pub unpacked_kernel: PathBuf,
     pub initramfs: PathBuf,
-    /// Rate of the host's time stamp counter, which translated guests read as it is.
+    /// Frequency of the host's TSC, which TCG guests read directly.
     pub tsc_khz: Option<u64>,
     pub user_network: UserNetwork,
-    /// Whether clones have a balloon, as machines that boot do.
+    /// Whether clones have a balloon device to return freed memory, as cold-booted VMs do.
     pub clones_give_back: bool,
 }
 
-/// What guests reach through the hypervisor's user-mode network.
+/// Controls guest access through QEMU's user-mode network.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum UserNetwork {
-    /// What the node's own process could reach, the machine's loopback (as 10.0.2.2) included.
-    /// Right where the node lives in a network namespace of its own.
+    /// Guests can reach everything the node process can, including the host's loopback (as
+    /// 10.0.2.2). Suitable if the node runs in its own network namespace.
     #[default]
     Open,
-    /// Nothing at all: the device is there, but no packet leaves the host. For machines whose
-    /// loopback serves what guests must not reach.
+    /// The guest has a NIC, but no packet leaves the host. Use this if the host's loopback has
+    /// services that guests must not reach.
     Restricted,
 }
 
@@ -79,7 +79,7 @@ pub enum UserNetwork {
 pub struct ListenerFds {
     pub agent: i32,
     pub monitor: i32,
-    /// For people with a question, while the node holds the other one.
+    /// A second monitor for manual debugging, because the node occupies `monitor`.
     pub debug_monitor: i32,
 }
 
@@ -87,13 +87,15 @@ pub struct ListenerFds {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BootSource {
     Boot,
-    /// From a machine of another host, which has a balloon or none. It stays halted when it has all of that.
+    /// An incoming migration. `balloon` must match the source VM. The VM stays paused after it has
+    /// received its state.
     Arrival {
         balloon: bool,
     },
 }
 
-/// The words behind the program's name. `direct` are volumes that are written past the host's page cache.
+/// Returns QEMU's arguments, without the program name. The volumes in `direct` bypass the host's
+/// page cache.
 pub fn arguments(
     machine: &MachineConfig,
     plan: &LaunchPlan,
@@ -104,7 +106,7 @@ pub fn arguments(
     arguments_from(BootSource::Boot, machine, plan, direct, wire, listeners)
 }
 
-/// As [`arguments`], of a machine that need not boot.
+/// Like [`arguments`], but the VM may receive its state from a migration instead of booting.
 pub fn arguments_from(
     beginning: BootSource,
     machine: &MachineConfig,
@@ -142,7 +144,8 @@ pub fn arguments_from(
     words.0
 }
 
-/// The same machine with nothing but the agent in it, to see whether a guest comes up.
+/// Returns the arguments for a minimal VM that runs only the guest agent, to test whether a guest
+/// boots.
 pub fn probe_arguments(machine: &MachineConfig, listeners: ListenerFds) -> Vec<OsString> {
     let mut words = QemuArguments::default();
     words.machine(machine, "berth-probe", "host", &[], TcgOptions::Boot);
@@ -156,13 +159,13 @@ pub fn probe_arguments(machine: &MachineConfig, listeners: ListenerFds) -> Vec<O
 /// The memory backing of a template or spare.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MemoryBacking<'a> {
-    /// In this file, for others to start from.
+    /// A shared mapping of this file, from which clones later start.
     Written(&'a Path),
-    /// As this file has it; what is written stays in the machine. Bound to a NUMA node, if to any.
+    /// A private copy-on-write mapping of this file, optionally bound to a NUMA node.
     Read(&'a Path, Option<u16>),
     /// Anonymous memory, which is saved with the rest of the VM's state.
     Saved,
-    /// Anonymous memory, which is loaded from that state. It may be bound to a NUMA node.
+    /// Anonymous memory, which is loaded from the saved state and optionally bound to a NUMA node.
     Loaded(Option<u16>),
 }
 
@@ -216,7 +219,8 @@ pub fn template_arguments(
     words.0
 }
 
-/// The port that output goes to, for the command line or the monitor.
+/// Returns the virtio-serial device for container output, for use on the command line or with
+/// `device_add`.
 pub fn log_device() -> Value {
     json!({
         "driver": "virtserialport", "id": "log-port", "bus": "serial.0", "nr": 2, "chardev": "log",
@@ -224,8 +228,8 @@ pub fn log_device() -> Value {
     })
 }
 
-/// Which virtual CPUs each of the guest's NUMA nodes has: as evenly as they divide, the first ones
-/// more; none where there are fewer than nodes.
+/// Returns the vCPU range of each guest NUMA node. vCPUs are spread evenly, and the first nodes
+/// take the remainder. Some ranges are empty if there are fewer vCPUs than nodes.
 pub fn processors_of_nodes(vcpus: u64, nodes: usize) -> Vec<Range<u64>> {
     let count = nodes.max(1) as u64;
     let start = |node: u64| node * (vcpus / count) + node.min(vcpus % count);
@@ -264,7 +268,7 @@ impl QemuArguments {
         self.flag("-no-reboot");
         self.pair("-display", "none");
         self.pair("-accel", accelerator(machine.accelerator, translated));
-        // Memory in several parts is named by the guest's NUMA nodes instead.
+        // With several NUMA nodes, each `-numa` option names its own memory backend instead.
         let memory = if numa.len() > 1 { "" } else { "memory-backend=ram," };
         // KSM would let one tenant detect the contents of another's memory.
         let devices = "sata=off,smm=off,vmport=off,usb=off,mem-merge=off";
@@ -272,7 +276,7 @@ impl QemuArguments {
         self.pair("-cpu", cpu::option(cpu_model));
     }
 
-    /// Only a kernel that unpacks itself randomises its addresses.
+    /// Prefers the compressed kernel, because only a self-decompressing kernel supports KASLR.
     fn kernel(&mut self, machine: &MachineConfig, memory: Bytes) {
         let is_small = memory < UNPACKS_KERNEL;
         self.pair("-kernel", if is_small { &machine.unpacked_kernel } else { &machine.kernel });
@@ -288,10 +292,10 @@ impl QemuArguments {
         );
     }
 
-    /// `numa` are the host's nodes that memory is bound to. With more than one the guest has as many
-    /// itself, each with its part of the virtual CPUs and of the memory.
+    /// `numa` lists the host NUMA nodes to bind memory to. If there are several, the guest gets as
+    /// many NUMA nodes, each with a share of the vCPUs and memory.
     fn processors_and_memory(&mut self, vcpus: u64, memory: Bytes, numa: &[u16]) {
-        // A socket that lay on two nodes would be a machine that nobody builds.
+        // Use one socket per vCPU with NUMA, so that no socket spans two nodes.
         self.processors(vcpus, if numa.len() > 1 { vcpus } else { 1 });
         let memory = memory.as_mib();
         self.pair("-m", format!("size={memory}M"));
@@ -303,7 +307,7 @@ impl QemuArguments {
         for (at, (node, range)) in
             numa.iter().zip(processors_of_nodes(vcpus, numa.len())).enumerate()
         {
-            // The last has what does not divide.
+            // The last node takes the remainder.
             let size = if at + 1 == numa.len() { memory - part * at as u64 } else { part };
             self.memory_backend(&format!("ram{at}"), size, Some(*node));
             let mut words = format!("node,nodeid={at},memdev=ram{at}");
@@ -376,7 +380,7 @@ impl QemuArguments {
         self.json("-device", log_device());
     }
 
-    /// Memory that the guest frees goes back to the host.
+    /// Adds a balloon device that returns freed guest memory to the host.
     fn balloon(&mut self) {
         self.json(
             "-device",
@@ -399,12 +403,13 @@ fn mac_text(mac: [u8; 6]) -> String {
     mac.map(|byte| format!("{byte:02x}")).join(":")
 }
 
-/// JSON holds text only; a path of ours that is no UTF-8 is refused when options are checked.
+/// Converts a path for use in JSON. Lossless in practice, because option validation rejects
+/// non-UTF-8 paths.
 fn path_text(path: &Path) -> String {
     path.to_string_lossy().into_owned()
 }
 
-/// QEMU's option syntax ends a value at a comma; a doubled one stands for itself.
+/// Escapes a path for QEMU's option syntax, where a single comma ends a value.
 pub fn doubled_commas(path: &Path) -> OsString {
     path_text(path).replace(',', ",,").into()
 }

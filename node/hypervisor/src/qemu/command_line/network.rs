@@ -10,7 +10,7 @@ use serde_json::json;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum NetworkBackend {
-    /// It has no network device.
+    /// The VM has no network device.
     None,
     /// The hypervisor's user-mode network.
     User,
@@ -28,28 +28,28 @@ impl NetworkBackend {
     }
 }
 
-/// An [`NetworkBackend`] instantiated for one VM.
+/// A [`NetworkBackend`] instantiated for one VM.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum VmNetdev {
     None,
     User,
-    /// Names of the sockets that it binds and sends to.
+    /// Paths of the datagram sockets: QEMU binds `machine` and sends to `switch`.
     Switch {
         machine: String,
         switch: String,
     },
-    /// A tap that it inherits open.
+    /// A tap device that QEMU inherits as an open descriptor.
     Tap {
         file: i32,
     },
-    /// The same with vhost-net.
+    /// An inherited tap device, accelerated with vhost-net.
     VhostTap {
         file: i32,
     },
 }
 
 impl QemuArguments {
-    /// The device is the same for all, behind the port that is kept for it.
+    /// Adds the NIC. All backends use the same device model on the same reserved root port.
     pub(super) fn network(&mut self, machine: &MachineConfig, wire: &VmNetdev, mac: [u8; 6]) {
         let (netdev, mac) = match wire {
             VmNetdev::None => return,
@@ -67,7 +67,7 @@ impl QemuArguments {
                 let cable = json!({
                     "type": "dgram", "id": "nic", "local": socket(machine), "remote": socket(switch),
                 });
-                // Its guest gives it one for each network that it is on.
+                // The guest sets a MAC address for each network that it joins.
                 (cable, UNASSIGNED_MAC)
             }
             VmNetdev::Tap { file } | VmNetdev::VhostTap { file } => {

@@ -1,4 +1,4 @@
-//! What the command line of a container VM must say, and what it must never.
+//! Tests for the QEMU command line of a container VM.
 
 use super::super::volumes::disk;
 use super::*;
@@ -57,7 +57,7 @@ fn check(machine: &MachineConfig, plan: &LaunchPlan) -> Vec<String> {
     words.into_iter().map(|word| word.into_string().unwrap()).collect()
 }
 
-/// What follows each `flag`.
+/// Returns the argument after each occurrence of `flag`.
 fn values<'a>(words: &'a [String], flag: &str) -> Vec<&'a str> {
     words.windows(2).filter(|pair| pair[0] == flag).map(|pair| pair[1].as_str()).collect()
 }
@@ -134,7 +134,8 @@ fn what_disks_stand_on_is_not_left_to_their_files() {
     let [_base, delta, volume] = disks.as_slice() else { panic!("{disks:?}") };
     assert_eq!(delta["backing"]["file"]["filename"], "/d/blanks/ext4-1073741824.qcow2");
     for last in [&delta["backing"], volume] {
-        // Unlike one that is missing, it says that there is none.
+        // An explicit null disables the backing file, whereas a missing key would make QEMU use the
+        // image header.
         assert_eq!(last.get("backing"), Some(&Value::Null));
     }
 }

@@ -12,23 +12,23 @@ use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::path::Path;
 
-/// The first of the root ports that volumes sit behind.
+/// Index of the first root port used for volumes.
 const FIRST_PORT: usize = 3;
-/// How many disks one port has room for, each a function of one PCI device.
+/// Disks per root port. Each disk is one function of a multifunction PCI device.
 const FUNCTIONS: usize = 8;
 
-/// What QEMU is to read and write; `file` is the disk's path, or that of an open file. `direct`: past the host's
-/// page cache.
+/// Returns the blockdev options for a volume. `file` is the disk's path or an fd set path. `direct`
+/// bypasses the host's page cache.
 pub fn content(disk: &VolumeDisk, file: &Path, direct: bool) -> Value {
     content_of(&disk.volume.id.serial(), disk.writes, file, direct)
 }
 
-/// The same under any name.
+/// Like [`content`], with an explicit block node name.
 pub fn content_of(node: &str, writes: bool, file: &Path, direct: bool) -> Value {
     json!({
         "driver": "qcow2", "node-name": node, "read-only": !writes,
         "discard": "unmap",
-        // It stands alone, whatever its file says.
+        // Ignore any backing file named in the image header.
         "backing": null,
         "file": {
             "driver": "file", "filename": path_text(file), "locking": "on", "discard": "unmap",
@@ -37,8 +37,8 @@ pub fn content_of(node: &str, writes: bool, file: &Path, direct: bool) -> Value 
     })
 }
 
-/// Devices for all of them, in the order in which they are plugged: a guest looks for the others of a port once
-/// the first is there, so that one comes last.
+/// Returns the devices for all volumes in hot-plug order. Function 0 of each port comes last,
+/// because the guest scans the other functions when function 0 appears.
 pub fn devices(disks: &[VolumeDisk]) -> impl Iterator<Item = Value> {
     disks.iter().enumerate().rev().map(|(position, disk)| {
         let serial = disk.volume.id.serial();
@@ -47,16 +47,18 @@ pub fn devices(disks: &[VolumeDisk]) -> impl Iterator<Item = Value> {
             "bus": format!("rp{}", FIRST_PORT + position / FUNCTIONS),
             "addr": format!("0.{}", position % FUNCTIONS), "multifunction": true,
             "serial": serial, "discard": true,
-            // It halts, and tries again: what could not be written may be a backup's scratch.
+            // Pause the VM on a write error and retry later: the failed write may have been to a
+            // backup's scratch image.
             "werror": "stop",
         })
     })
 }
 
-/// What `qemu-storage-daemon` is told to open a disk.
+/// Returns the `qemu-storage-daemon` arguments that open a volume disk.
 pub fn storage_daemon(disk: &VolumeDisk, direct: bool, listeners: ListenerFds) -> Vec<OsString> {
-    // It takes our connection before it has a monitor. Else two of its threads race for that, and one time in
-    // two hundred on a busy host it greets twice or never answers.
+    // `wait=on` makes the daemon accept the connection before it creates the monitor. Otherwise two
+    // of its threads race, and about 1 in 200 times on a busy host it sends two greetings or never
+    // responds.
     let monitor = format!("socket,id=monitor,fd={},server=on,wait=on", listeners.monitor);
     let content = content(disk, &disk.path(), direct).to_string();
     let words = ["--chardev", &monitor, "--monitor", "chardev=monitor", "--blockdev", &content];

@@ -26,12 +26,13 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// Names of groups that are ours begin so.
+/// Name prefixes of the control groups that berth creates.
 const OURS: [&str; 2] = ["berth-", "probe-"];
 const CONTROLLERS: [&str; 2] = ["cpu", "memory"];
-/// Bounds processes, where it can be had.
+/// The optional controller that limits the number of tasks.
 const COUNTER: &str = "pids";
-/// Version 1 deals memory by it. New kernels take what is written there, and forget it.
+/// The cgroup v1 file that sets a memory entitlement. Recent kernels accept writes to it but ignore
+/// them.
 const SOFT_LIMIT: &str = "memory.soft_limit_in_bytes";
 
 /// The reason control groups are unavailable for container VMs.
@@ -53,11 +54,11 @@ pub enum CgroupsError {
 /// The location of the groups and the resources to divide among them.
 #[derive(Clone, Debug)]
 pub struct CgroupsOptions {
-    /// Absolute, within the trees of control groups.
+    /// Absolute path of the parent group within the cgroup hierarchy.
     pub parent: PathBuf,
     pub host_name: String,
     pub host: HostId,
-    /// What container VMs may use of the host.
+    /// Host memory available to container VMs.
     pub memory: Bytes,
 }
 
@@ -68,7 +69,7 @@ pub struct Cgroups {
     /// The host's own group.
     base: PathBuf,
     memory: Bytes,
-    /// Names of files that bound something, but not here.
+    /// Names of the limit files that do not work on this host.
     unbounded: Vec<String>,
     members: Mutex<CgroupMembers>,
 }
@@ -77,7 +78,7 @@ pub struct Cgroups {
 #[derive(Debug, Default)]
 struct CgroupMembers {
     claims: BTreeMap<String, MemoryClaim>,
-    /// What stands in files, as far as we wrote it.
+    /// The last value written to each control file.
     written: BTreeMap<PathBuf, String>,
 }
 
@@ -86,22 +87,25 @@ struct CgroupMembers {
 pub struct Cgroup {
     name: String,
     pub directories: Vec<PathBuf>,
-    /// `None` if it was made where this node makes none any more.
+    /// `None` if the group is outside the parent group that this node process manages.
     within: Option<Arc<Cgroups>>,
 }
 
 impl Cgroups {
-    /// Finds out whether groups can be made here, and removes those that are left over.
+    /// Verifies that control groups can be created, and removes unused groups left by a previous
+    /// node process.
     pub fn open(options: &CgroupsOptions) -> Result<Cgroups, CgroupsError> {
         let mountinfo = Path::new("/proc/self/mountinfo");
         let mounts = fs::read_to_string(mountinfo).map_err(failed("read", mountinfo))?;
         let mut hierarchy = Hierarchy::find(&mounts).ok_or(CgroupsError::NoHierarchy)?;
-        // Two cells on one machine may have hosts of one name.
+        // Include the host id, because two cells that share a physical host may use the same host
+        // name.
         let id: String = options.host.as_bytes().iter().map(|byte| format!("{byte:02x}")).collect();
         let name = format!("berth-{}-{id}", options.host_name);
         let base = options.parent.join(name);
         if let Hierarchy::Separate { pids, .. } = &mut hierarchy {
-            // Who may weigh processes need not be allowed to have them counted.
+            // Permission for the cpu and memory hierarchies does not imply permission for the pids
+            // hierarchy.
             let own = base.strip_prefix("/").unwrap_or(&base);
             *pids = pids.take().filter(|root| fs::create_dir_all(root.join(own)).is_ok());
         }
@@ -124,12 +128,12 @@ impl Cgroups {
         Ok(groups)
     }
 
-    /// Whether the kernel heeds what each is entitled to when memory is short.
+    /// Whether the kernel enforces memory entitlements under memory pressure.
     pub fn deals_memory(&self) -> bool {
         !self.unbounded.iter().any(|name| name == SOFT_LIMIT)
     }
 
-    /// Makes the group of the hypervisor called `name`, ready for its process.
+    /// Creates and configures the control group for the hypervisor `name`.
     pub fn make(
         self: &Arc<Self>,
         name: &str,
@@ -138,7 +142,7 @@ impl Cgroups {
     ) -> Result<Cgroup, CgroupsError> {
         let mut members = self.members.lock().unwrap_or_else(PoisonError::into_inner);
         let group = self.base.join(name);
-        // Someone may have tidied up behind our back.
+        // The parent group may have been removed externally.
         self.make_base()?;
         let directories = self.make_directories(&group)?;
         let made = Cgroup { name: name.to_owned(), directories, within: Some(self.clone()) };
@@ -154,14 +158,14 @@ impl Cgroups {
         Ok(made)
     }
 
-    /// Takes over the group that an earlier node made.
+    /// Adopts a group that a previous node process created.
     pub fn resume(
         self: &Arc<Self>,
         name: &str,
         claim: MemoryClaim,
         directories: Vec<PathBuf>,
     ) -> Cgroup {
-        // An earlier release may have used fewer trees.
+        // An earlier release may have used fewer hierarchies.
         let own = self.directories(name);
         let ours = directories.iter().all(|directory| own.contains(directory));
         if ours {
@@ -172,7 +176,7 @@ impl Cgroups {
         Cgroup { name: name.to_owned(), directories, within: ours.then(|| self.clone()) }
     }
 
-    /// Answers with the new claim of the hypervisor called `name` if it weighed otherwise before.
+    /// Updates the weights of the hypervisor `name`. Returns the new claim if it changed.
     pub fn weigh(&self, name: &str, shares: Shares) -> Option<MemoryClaim> {
         let mut members = self.members.lock().unwrap_or_else(PoisonError::into_inner);
         let claim = members.claims.get_mut(name)?;
@@ -184,15 +188,15 @@ impl Cgroups {
         Some(weighed)
     }
 
-    /// Of the group of the hypervisor called `name`, whether it is there or not.
+    /// Returns the directories of the group for the hypervisor `name`, whether or not they exist.
     pub fn directories(&self, name: &str) -> Vec<PathBuf> {
         self.hierarchy.directories(&self.base.join(name))
     }
 
-    /// Removes the host's own group if nothing runs in it; for a node that ends.
+    /// Removes the host's own group if it is empty. Called at node shutdown.
     pub fn close(&self) {
         for directory in self.hierarchy.directories(&self.base) {
-            // The kernel refuses while one of ours is inside, and then the next node goes on with it.
+            // Fails while the group has children. The next node process then reuses it.
             let _ = fs::remove_dir(directory);
         }
     }
@@ -213,7 +217,7 @@ impl Cgroups {
                 write(&(file.clone(), missing.join(" ")))?;
             }
             if is_off(COUNTER) {
-                // Without it there is no such bound, which the probe finds out.
+                // The pids controller is optional. The probe detects if it is missing.
                 let _ = write(&(file, format!("+{COUNTER}")));
             }
         }
@@ -236,7 +240,8 @@ impl Cgroups {
         Ok(directories)
     }
 
-    /// It can do without: a group around ours may allow less, and then that counts.
+    /// Writes the hard limits, ignoring failures: an ancestor group may have a lower limit, which
+    /// then applies.
     fn bound(&self, group: &Path, bounds: &CgroupLimits) {
         let mut values = self.hierarchy.bounds(group, bounds);
         values.retain(|(file, _)| !self.unbounded.iter().any(|name| file.ends_with(name)));
@@ -249,7 +254,8 @@ impl Cgroups {
         }
     }
 
-    /// Makes a group, puts a process into it, and removes both; answers which bounds there are not.
+    /// Creates a test group, adds a process and removes both. Returns the names of the limit files
+    /// that do not work.
     fn probe(&self) -> Result<Vec<String>, CgroupsError> {
         let name = format!("probe-{}", berth_node_base::randomness::word());
         let group = self.base.join(&name);
@@ -276,7 +282,7 @@ impl Cgroups {
         let size = Bytes::mib(64);
         let claim = MemoryClaim { size, reservation: size, cpu_weight: 200, memory_weight: 200 };
         self.hierarchy.member(group, &claim, size).iter().try_for_each(write)?;
-        // It lives until its input ends, which is ours to end.
+        // `cat` runs until its stdin is closed below.
         let mut child = Command::new("cat")
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
@@ -297,7 +303,8 @@ impl Cgroups {
         Ok(())
     }
 
-    /// Removes groups whose process is gone; one that is in use cannot be removed.
+    /// Removes unused groups and returns their number. The kernel refuses to remove a group that is
+    /// in use.
     fn sweep(&self) -> usize {
         let mut removed = 0;
         for directory in self.hierarchy.directories(&self.base) {
@@ -312,7 +319,7 @@ impl Cgroups {
         removed
     }
 
-    /// Writes down what each is entitled to, where that changed.
+    /// Recomputes the memory entitlements of all groups and writes the values that changed.
     fn distribute_memory(&self, members: &mut CgroupMembers) {
         let claims: Vec<MemoryClaim> = members.claims.values().copied().collect();
         let shares = entitlements(self.memory, &claims);
@@ -340,12 +347,12 @@ impl Cgroups {
 }
 
 impl Cgroup {
-    /// One that this node would not make now.
+    /// Wraps a group that a previous node process created and that this process does not manage.
     pub fn of_another_node(name: &str, directories: Vec<PathBuf>) -> Cgroup {
         Cgroup { name: name.to_owned(), directories, within: None }
     }
 
-    /// What a process writes `0` to, to be in the group.
+    /// Opens the group's `cgroup.procs` files. A process joins the group by writing `0` to each.
     pub fn doors(&self) -> Result<Vec<File>, CgroupsError> {
         let open = |directory: &PathBuf| {
             let path = directory.join("cgroup.procs");
@@ -354,7 +361,7 @@ impl Cgroup {
         self.directories.iter().map(open).collect()
     }
 
-    /// Removes it once its process is gone.
+    /// Removes the group. Call this after its process has exited.
     pub fn remove(self) {
         match &self.within {
             None => remove_all(&self.directories),
@@ -368,12 +375,12 @@ impl Cgroup {
     }
 }
 
-/// Removes what an earlier node made for a process that is gone.
+/// Removes the directories of a group whose process has exited.
 pub fn remove_all(directories: &[PathBuf]) {
     for directory in directories {
         match fs::remove_dir(directory) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                // The next node of this host tries again.
+                // The next node process on this host retries.
                 tracing::warn!(group = %directory.display(), %error, "cannot remove control group");
             }
             Ok(()) | Err(_) => {}
@@ -381,13 +388,13 @@ pub fn remove_all(directories: &[PathBuf]) {
     }
 }
 
-/// Writes it, and reads it back.
+/// Writes a setting and returns whether it reads back unchanged.
 fn is_kept(value: &CgroupSetting) -> bool {
     write(value).is_ok() && fs::read_to_string(&value.0).is_ok_and(|read| read.trim() == value.1)
 }
 
 fn write((path, text): &CgroupSetting) -> Result<(), CgroupsError> {
-    // Never created: a file that the kernel does not show is one that it does not know.
+    // Never create the file: a missing file means that the kernel does not support the setting.
     let opened = File::options().write(true).open(path);
     opened.and_then(|mut file| file.write_all(text.as_bytes())).map_err(failed("write", path))
 }

@@ -12,22 +12,22 @@
 use berth_model::{Bytes, Shares};
 use serde::{Deserialize, Serialize};
 
-/// Fractional bits of the level.
+/// Number of fractional bits in the fixed-point water level.
 const FRACTION: u32 = 16;
-/// What one has that names no weight.
+/// Default CPU and memory weight.
 const WEIGHT: u16 = 100;
 
 /// One container VM's claim on the host's memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MemoryClaim {
-    /// Its hypervisor process with the whole guest in it.
+    /// Memory of the hypervisor process, including all guest memory.
     pub size: Bytes,
-    /// Must be there whatever the others do; at most `size`.
+    /// Guaranteed memory, at most `size`.
     pub reservation: Bytes,
-    /// 1 to 10,000.
+    /// CPU weight, from 1 to 10,000.
     pub cpu_weight: u16,
-    /// 1 to 10,000.
+    /// Memory weight, from 1 to 10,000.
     pub memory_weight: u16,
 }
 
@@ -47,22 +47,22 @@ impl MemoryClaim {
     }
 }
 
-/// Of `memory`, in the order of `claims`.
+/// Divides `memory` among `claims` and returns the entitlements in the same order.
 pub fn entitlements(memory: Bytes, claims: &[MemoryClaim]) -> Vec<Bytes> {
     let total = |level: u128| claims.iter().map(|claim| claim.at(level)).sum::<u128>();
-    // At this level the lightest is full, and so is every other.
+    // At the level `high`, every claim gets its full size, even with the lowest weight.
     let largest = claims.iter().map(|claim| claim.size.0).max().unwrap_or(0);
     let (mut low, mut high) = (0, (u128::from(largest) + 1) << FRACTION);
     let room = u128::from(memory.0);
     if total(high) <= room {
         low = high;
     }
-    // The highest level that does not overflow; the total never falls as the level rises.
+    // Binary search for the highest level whose total fits. The total is monotonic in the level.
     while high - low > 1 {
         let middle = low + (high - low) / 2;
         if total(middle) <= room { low = middle } else { high = middle }
     }
-    // A share is at most the size, which is 64 bits wide.
+    // A share is at most the claim's size, so it fits in 64 bits.
     claims.iter().map(|claim| Bytes(u64::try_from(claim.at(low)).unwrap_or(claim.size.0))).collect()
 }
 
@@ -76,10 +76,10 @@ mod tests {
         MemoryClaim { size, reservation, cpu_weight: 100, memory_weight }
     }
 
-    /// In MiB.
+    /// Computes entitlements, with `memory` and the results in MiB.
     fn check(memory: u64, claims: &[MemoryClaim]) -> Vec<u64> {
         let shares = entitlements(Bytes::mib(memory), claims);
-        // The level has finite steps, which cost less than a MiB.
+        // Round to the nearest MiB: the fixed-point level causes an error of less than 1 MiB.
         shares.into_iter().map(|bytes| (bytes.0 + (1 << 19)) >> 20).collect()
     }
 

@@ -8,21 +8,22 @@ use berth_model::Bytes;
 use berth_node_base::mounts;
 use std::path::{Path, PathBuf};
 
-/// `cpu.shares` of a group in version 1 that nobody changed; it stands for a weight of 100.
+/// Default `cpu.shares` in cgroup v1, equivalent to a weight of 100.
 const SHARES_DEFAULT: u64 = 1024;
 const SHARES_MIN: u64 = 2;
 const SHARES_MAX: u64 = 262_144;
 const WEIGHT_DEFAULT: u64 = 100;
 const WEIGHT_MAX: u64 = 10_000;
-/// In microseconds; both versions begin with it.
+/// CPU quota period in microseconds. This is the default in both cgroup versions.
 const CPU_PERIOD: u64 = 100_000;
 
-/// Roots of the trees that hold the controllers of cpu and memory, and the one that counts processes.
+/// Mount points of the hierarchies that have the cpu, memory and pids controllers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Hierarchy {
-    /// Version 1; the same directory again where controllers share a tree. Nobody need count processes.
+    /// cgroup v1. Controllers that share a hierarchy have the same path. The pids controller is
+    /// optional.
     Separate { cpu: PathBuf, memory: PathBuf, pids: Option<PathBuf> },
-    /// Version 2.
+    /// cgroup v2.
     Unified(PathBuf),
 }
 
@@ -38,7 +39,7 @@ pub struct CgroupLimits {
 pub type CgroupSetting = (PathBuf, String);
 
 impl Hierarchy {
-    /// From `/proc/self/mountinfo`.
+    /// Finds the hierarchy in the contents of `/proc/self/mountinfo`.
     pub fn find(mountinfo: &str) -> Option<Hierarchy> {
         let (mut cpu, mut memory, mut pids, mut unified) = (None, None, None, None);
         for mount in mounts::parse(mountinfo) {
@@ -66,7 +67,7 @@ impl Hierarchy {
         }
     }
 
-    /// The same group in every tree, each directory once.
+    /// Returns the directory of `group` in every hierarchy, without duplicates.
     pub fn directories(&self, group: &Path) -> Vec<PathBuf> {
         let group = group.strip_prefix("/").unwrap_or(group);
         let roots = match self {
@@ -84,7 +85,8 @@ impl Hierarchy {
         directories
     }
 
-    /// What bounds the group of one container VM. A kernel need not know all of it.
+    /// Returns the hard-limit settings for a container VM's group. A kernel may not support all of
+    /// them.
     pub fn bounds(&self, group: &Path, bounds: &CgroupLimits) -> Vec<CgroupSetting> {
         let group = group.strip_prefix("/").unwrap_or(group);
         let quota = bounds.processors.saturating_mul(CPU_PERIOD);
@@ -111,15 +113,17 @@ impl Hierarchy {
         }
     }
 
-    /// What stands in the group of one container VM that is entitled to `memory`.
+    /// Returns the weight and memory settings for a container VM's group, given its memory
+    /// entitlement.
     pub fn member(&self, group: &Path, claim: &MemoryClaim, entitled: Bytes) -> Vec<CgroupSetting> {
         let weight = u64::from(claim.cpu_weight).clamp(1, WEIGHT_MAX);
         let reservation = claim.reservation.min(claim.size);
         self.values(group, weight, reservation, entitled.max(reservation))
     }
 
-    /// What stands in the group around them: together they weigh and are entitled to as much as
-    /// each by itself, as if their groups stood beside those of the rest of the machine.
+    /// Returns the settings for the parent group of all container VMs. The parent gets the sum of
+    /// their weights and entitlements, so they compete with the rest of the host as if their groups
+    /// were not nested.
     pub fn around(
         &self,
         group: &Path,
@@ -135,7 +139,7 @@ impl Hierarchy {
             entitled.iter().copied().sum::<Bytes>().max(reserved),
         );
         if let Hierarchy::Separate { .. } = self {
-            // A soft limit around them would only have all of them reclaimed alike.
+            // A soft limit on the parent would make the kernel reclaim from all VMs alike.
             values.retain(|(file, _)| !file.ends_with("memory.soft_limit_in_bytes"));
         }
         values
@@ -169,8 +173,8 @@ impl Hierarchy {
         }
     }
 
-    /// Groups from the tree's root down to `group`, whose children need both controllers switched
-    /// on: `cgroup.subtree_control` of each. None where every tree is one controller's anyway.
+    /// Returns the `cgroup.subtree_control` files from the root down to `group`, in which the
+    /// controllers must be enabled. Empty for cgroup v1.
     pub fn switches(&self, group: &Path) -> Vec<PathBuf> {
         let Hierarchy::Unified(root) = self else { return Vec::new() };
         let group = group.strip_prefix("/").unwrap_or(group);

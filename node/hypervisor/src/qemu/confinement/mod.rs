@@ -42,26 +42,26 @@ use std::sync::Arc;
 
 const FILE: &str = "confinement.json";
 const FORMAT: u16 = 1;
-/// Beyond what a hypervisor is reckoned to cost: its caches and buffers at their worst.
+/// Memory allowed on top of a hypervisor's estimated usage, for worst-case caches and buffers.
 const HEADROOM: Bytes = Bytes::mib(512);
-/// What a process is reckoned to cost that has a disk open for no machine.
+/// Estimated memory usage of a storage daemon, which opens a disk without a VM.
 const DISK_DAEMON: Bytes = Bytes::mib(64);
-/// Of processors: for disks, network and monitor.
+/// CPUs allowed on top of the vCPUs, for disk, network and monitor work.
 const HELPERS: u64 = 2;
-/// Beside those of virtual CPUs. The pool that reads and writes disks has 64.
+/// Threads allowed on top of the vCPU threads. QEMU's disk I/O pool alone has 64.
 const THREADS: u64 = 256;
-/// What the kernel calls a file system that lies in memory: tmpfs.
+/// The `statfs` file system type of tmpfs.
 const IN_MEMORY: i64 = 0x0102_1994;
 
-/// What confines the hypervisors of a host.
+/// Applies NUMA binding and control groups to the hypervisors of a host.
 #[derive(Clone, Debug)]
 pub struct Confiner {
-    /// Or why there are none.
+    /// The host's control groups, or the reason why they are unavailable.
     groups: Result<Arc<Cgroups>, String>,
     gauges: Option<Gauges>,
 }
 
-/// How many container VMs are confined how.
+/// Numbers of container VMs that are NUMA-bound and that have a control group.
 #[derive(Clone, Debug)]
 pub struct Gauges {
     pub bound: IntGauge,
@@ -95,23 +95,24 @@ pub struct ConfinementGuard {
 #[derive(Debug, Default)]
 pub struct ProcessConfinement {
     pub processors: Option<CpuSet>,
-    /// Writing `0` to each puts the writer into its group.
+    /// Open `cgroup.procs` files. A process joins its control group by writing `0` to each.
     pub doors: Vec<File>,
-    /// Namespaces of its own.
+    /// Namespaces to unshare.
     pub apart: Option<UnshareFlags>,
-    /// In these, `/dev/null` is mounted here.
+    /// Path on which `/dev/null` is mounted inside the new namespaces.
     pub null_mount: Option<std::ffi::CString>,
-    /// The kernel gives it memory by small pages alone.
+    /// Disables transparent huge pages for the process.
     pub small_pages: bool,
-    /// The descriptor in which it only seems to punch holes, see [`super::clones::memory_release`].
+    /// The descriptor on which `fallocate` is stubbed out. See [`super::clones::memory_release`].
     pub pretended_holes: Option<std::os::fd::RawFd>,
-    /// What it keeps of the node's rights and can have at most; `None`: all of them.
+    /// The capabilities that the process keeps, and its bounding set. `None` keeps all of the
+    /// node's capabilities.
     pub rights: Option<CapabilitySet>,
 }
 
 impl ProcessConfinement {
-    /// Lets a process in that was started before; it is not held on processors by this. The kernel takes some
-    /// 10 ms for it, in which this thread does other things.
+    /// Moves a running process into the control group, without changing its CPU affinity. Runs on a
+    /// blocking thread, because the kernel takes about 10 ms.
     pub async fn admit(&self, pid: u32) -> io::Result<()> {
         let doors = self.doors.iter().map(File::try_clone).collect::<io::Result<Vec<File>>>()?;
         let admit = move || -> io::Result<()> {
@@ -126,7 +127,8 @@ impl ProcessConfinement {
 }
 
 impl Confiner {
-    /// Groups as they can be had; a host without them is none that needs repair.
+    /// Creates a confiner. If control groups are unavailable, logs a warning and works without
+    /// them.
     pub fn new(groups: Result<Arc<Cgroups>, CgroupsError>, gauges: Option<Gauges>) -> Confiner {
         let groups = groups.map_err(|error| berth_node_base::error_chain::with_causes(&error));
         if let Err(reason) = &groups {
@@ -139,7 +141,7 @@ impl Confiner {
         Confiner { groups, gauges }
     }
 
-    /// For tools and tests that need none.
+    /// Creates a confiner without control groups, for tools and tests.
     pub fn without_groups() -> Confiner {
         Confiner {
             groups: Err("control groups are disabled in this process".to_owned()),
@@ -147,19 +149,20 @@ impl Confiner {
         }
     }
 
-    /// Whether container VMs are weighed against each other.
+    /// Whether this host can enforce CPU weights between container VMs.
     pub fn weighs(&self) -> bool {
         self.groups.is_ok()
     }
 
-    /// Leaves nothing behind where nothing runs; for a node that ends.
+    /// Removes the host's control group if it is empty. Called at node shutdown.
     pub fn close(&self) {
         if let Ok(groups) = &self.groups {
             groups.close();
         }
     }
 
-    /// Makes what the process of `plan` is confined to; its hypervisor costs `overhead`.
+    /// Creates the confinement for the process of `plan`. `overhead` is the hypervisor's own memory
+    /// usage.
     pub async fn confine(
         &self,
         plan: &LaunchPlan,
@@ -195,7 +198,7 @@ impl Confiner {
         Ok((entrance, hold))
     }
 
-    /// Makes a group of this name, where there are groups, for a process that has a disk open for no machine.
+    /// Creates the control group `name` for a storage daemon, if control groups are available.
     pub async fn confine_disk_daemon(
         &self,
         name: String,
@@ -215,7 +218,7 @@ impl Confiner {
         Ok((ProcessConfinement { doors, ..ProcessConfinement::default() }, hold))
     }
 
-    /// Takes over what confines the process that an earlier node started as `name`.
+    /// Adopts the confinement of the process `name`, which a previous node process started.
     pub async fn resume(&self, run_directory: &Path, name: &str) -> ConfinementGuard {
         let (groups, name) = (self.groups.clone().ok(), name.to_owned());
         let path = run_directory.to_owned();
@@ -236,7 +239,8 @@ impl Confiner {
         hold
     }
 
-    /// Weighs the process called `name` anew, and keeps that for the next node.
+    /// Updates the weights of the process `name`, and saves them so that they survive a node
+    /// restart.
     pub async fn weigh(&self, run_directory: &Path, name: &str, shares: Shares) {
         let Ok(groups) = &self.groups else { return };
         let (groups, path, name) = (groups.clone(), run_directory.to_owned(), name.to_owned());
@@ -249,7 +253,7 @@ impl Confiner {
                     "cannot save a container VM's shares; they revert when the node restarts");
             }
         });
-        // As in `ConfinementGuard::release`.
+        // The task does not panic, so it fails only if the runtime is shutting down.
         let _ = weigh.await;
     }
 
@@ -266,23 +270,25 @@ impl Confiner {
 }
 
 impl ConfinementGuard {
-    /// To be called when the process is gone.
+    /// Releases the resources. Call this after the process has exited.
     pub async fn release(self) {
         self.counted.iter().for_each(IntGauge::dec);
         if let Some(group) = self.group {
-            // It panics nowhere, and a runtime that shuts down leaves it to the next node.
+            // The task does not panic. If the runtime is shutting down, the next node process
+            // removes the group.
             let _ = tokio::task::spawn_blocking(move || group.remove()).await;
         }
     }
 }
 
-/// The control group of the process of a run, in each tree; none if it has none.
+/// Returns the directories of a run's control group, one per hierarchy. Empty if the run has no
+/// group.
 pub fn group_directories(run_directory: &Path) -> Vec<PathBuf> {
     let group = read(run_directory).and_then(|record| record.group);
     group.map(|group| group.directories).unwrap_or_default()
 }
 
-/// Removes what was made for a process that is gone.
+/// Removes the control group recorded in the run directory of an exited process.
 pub async fn forget(run_directory: &Path) {
     let path = run_directory.to_owned();
     let forget = tokio::task::spawn_blocking(move || {
@@ -290,7 +296,8 @@ pub async fn forget(run_directory: &Path) {
             cgroups::remove_all(&group.directories);
         }
     });
-    // As above.
+    // The task does not panic. If the runtime is shutting down, the next node process removes the
+    // group.
     let _ = forget.await;
 }
 
@@ -332,7 +339,7 @@ fn make_group(
     }
 }
 
-/// For a hypervisor that is reckoned to take `size`.
+/// Returns the hard limits for a hypervisor whose estimated memory usage is `size`.
 fn bounds(size: Bytes, plan: &LaunchPlan) -> CgroupLimits {
     let volumes = plan.volumes.iter().filter(|disk| disk.writes);
     let volumes = volumes.map(|disk| (&disk.directory, disk.volume.size));
@@ -344,7 +351,7 @@ fn bounds(size: Bytes, plan: &LaunchPlan) -> CgroupLimits {
     });
     let disks: Bytes = in_memory.map(|(_, size)| size).sum();
     CgroupLimits {
-        // Tables of pages are in it, which grow with the guest.
+        // The 1/32 term covers page tables, which grow with the guest's memory.
         memory: size + Bytes(size.0 / 32) + HEADROOM + unwritten() + disks,
         processors: plan.vcpus + HELPERS,
         threads: plan.vcpus + THREADS,
@@ -372,7 +379,8 @@ fn keep(run_directory: &Path, record: &ConfinementRecord) -> Result<(), LaunchEr
     written.and_then(|()| fs::rename(&making, &path)).map_err(LaunchError::io("write", &path))
 }
 
-/// `None` if the process was not confined.
+/// Reads a run's confinement record. Returns `None` if the process was not confined or the record
+/// is unusable.
 fn read(run_directory: &Path) -> Option<ConfinementRecord> {
     let path = run_directory.join(FILE);
     let bytes = match fs::read(&path) {

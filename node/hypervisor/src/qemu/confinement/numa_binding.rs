@@ -18,12 +18,12 @@ use std::collections::BTreeMap;
 /// The NUMA nodes that a VM is bound to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NumaBinding {
-    /// Numbers of the nodes and their processors, in the order of the guest's own nodes.
+    /// Host NUMA node ids and their CPUs, in the order of the guest's NUMA nodes.
     nodes: Vec<(u16, CpuSet)>,
 }
 
 impl NumaBinding {
-    /// `None` if nothing is to be bound.
+    /// Creates a binding to `nodes`, or returns `None` if `nodes` is empty.
     pub fn to(nodes: &[u16]) -> Result<Option<NumaBinding>, LaunchError> {
         if nodes.is_empty() {
             return Ok(None);
@@ -48,15 +48,15 @@ impl NumaBinding {
         self.nodes.iter().map(|(id, _)| *id).collect()
     }
 
-    /// Processors of all its nodes.
+    /// Returns the CPUs of all bound nodes.
     pub fn processors(&self) -> CpuSet {
         union(self.nodes.iter().map(|(_, processors)| processors))
     }
 
-    /// Holds each thread that runs virtual CPUs on the processors of their nodes.
+    /// Pins each vCPU thread to the CPUs of its NUMA node.
     pub async fn hold(&self, monitor: &Monitor, vcpus: u64) -> Result<(), LaunchError> {
         if self.nodes.len() < 2 {
-            // The whole process is held there already.
+            // The whole process is already pinned to the single node.
             return Ok(());
         }
         let threads = monitor.vcpu_threads().await.map_err(LaunchError::Monitor)?;
@@ -73,7 +73,8 @@ impl NumaBinding {
         Ok(())
     }
 
-    /// TCG may run several vCPUs in one thread. That thread needs the NUMA nodes of all of them.
+    /// Returns the CPU set for each vCPU thread. TCG may run several vCPUs in one thread, which
+    /// then gets the CPUs of all their NUMA nodes.
     fn threads(&self, threads: &[(u64, u64)], vcpus: u64) -> BTreeMap<u64, CpuSet> {
         let parts = processors_of_nodes(vcpus, self.nodes.len());
         let mut held = BTreeMap::new();

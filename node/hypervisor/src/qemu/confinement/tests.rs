@@ -1,5 +1,5 @@
-//! Control groups of this machine, really made. They need the right to make them, which the tests of
-//! berth are run with; a machine that refuses fails here with the reason.
+//! Tests that create real control groups on this host. They need permission to do so, and otherwise
+//! fail with the reason.
 
 use super::super::{process, volumes};
 use super::*;
@@ -8,7 +8,7 @@ use berth_model::{ContainerId, Demand, Epoch, HostId};
 use rustix::process::Signal;
 use std::os::fd::AsRawFd as _;
 
-/// Groups that nobody else has, and that are gone at the end.
+/// Test fixture with its own parent control group, which is removed on drop.
 struct Bench {
     groups: Arc<Cgroups>,
     confiner: Confiner,
@@ -68,7 +68,7 @@ impl Bench {
         self.confiner.confine(plan, Bytes::ZERO, None).await.unwrap()
     }
 
-    /// The whole text of the first file of that name in the groups of `plan`.
+    /// Returns the contents of the first file with one of `names` in the control group of `plan`.
     fn value(&self, plan: &LaunchPlan, names: [&str; 2]) -> String {
         let directories = self.groups.directories(&plan.name());
         let files = directories
@@ -95,7 +95,7 @@ async fn a_process_is_in_its_group_with_its_weight_and_the_group_goes_with_it() 
     let bench = Bench::new();
     let plan = bench.plan(1, demand(Bytes::mib(256), Some(250), None));
     let (entrance, hold) = bench.confine(&plan).await;
-    // It ends with this test, however that ends.
+    // The process blocks on this pipe, so it exits when the test ends, even after a panic.
     let (reader, _writer) = rustix::pipe::pipe().unwrap();
     let script = format!("read line </proc/self/fd/{}", reader.as_raw_fd());
     let words = ["-c".into(), script.into(), plan.name().into()];
@@ -115,7 +115,7 @@ async fn a_process_is_in_its_group_with_its_weight_and_the_group_goes_with_it() 
     assert!(processors.starts_with("300000"), "{processors}");
     assert_eq!(bench.gauges.grouped.get(), 1);
 
-    // Another node of the host: what is in use stays, and is taken over.
+    // A second node process on the host keeps the group that is in use, and adopts it.
     let second = Arc::new(Cgroups::open(&bench.options).unwrap());
     assert!(bench.exists(&plan));
     let confiner = Confiner::new(Ok(second), None);

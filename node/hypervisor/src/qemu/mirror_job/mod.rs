@@ -15,12 +15,14 @@ use crate::{MIRROR, MonitorError};
 use berth_model::Bytes;
 use serde_json::{Value, json};
 
-/// The data that a job has in flight. A guest's write waits behind it.
+/// Maximum data that a mirror job has in flight. A guest write may have to wait for this data.
 const BUFFER: Bytes = Bytes::mib(2);
-/// The same for the first job, whose requests are mostly zeros without data.
+/// Maximum data in flight for the first job, whose requests are mostly zero writes without a
+/// payload.
 const FIRST_BUFFER: Bytes = Bytes::mib(8);
 
-/// Starts the first job. Its source node has the job's name. `speed` is in bytes per second, or 0.
+/// Starts the first job. Its source node has the job's name. `speed` is in bytes per second, or 0
+/// for no limit.
 pub async fn begin(
     monitor: &Monitor,
     disk: &str,
@@ -51,8 +53,8 @@ pub fn is_first(job: &str) -> bool {
     job.contains('-')
 }
 
-/// Replaces a first job that is ready with the second. If this fails or is cancelled, the disk may
-/// have no job, and the migration must be aborted.
+/// Replaces the first job, which must be ready, with the second. If this fails or is cancelled, the
+/// disk may have no job, and the migration must be aborted.
 pub async fn advance(monitor: &Monitor, first: &str) -> Result<(), MonitorError> {
     let (target, disk) = first.split_once('-').ok_or_else(|| malformed(first))?;
     let jobs = monitor.execute("query-block-jobs", Value::Null).await?;

@@ -1,4 +1,4 @@
-//! The jobs in a QEMU without a guest. An NBD client writes instead.
+//! Tests of the mirror jobs in a QEMU without a guest. An NBD client writes in place of the guest.
 
 use super::super::block_node::MirrorState;
 use super::*;

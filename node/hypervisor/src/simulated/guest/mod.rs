@@ -26,8 +26,8 @@ use tokio::time::Instant;
 
 const SIGKILL: u8 = 9;
 
-/// Plays until the machine's end; answers whether the guest ended it. One that is `awaiting` another's state stands
-/// still until it is told otherwise.
+/// Runs the script until the VM stops, and returns whether the guest initiated the stop. A guest
+/// that is `awaiting` an incoming migration stays paused until it is resumed.
 pub async fn run(
     script: Script,
     log: &Path,
@@ -37,7 +37,7 @@ pub async fn run(
     awaiting: bool,
 ) -> bool {
     if script.begins_with(ScriptStep::NeverReady) {
-        // Connections are taken and never served, as of a guest that hangs in its boot.
+        // Accept connections but never serve them, like a guest that hangs during boot.
         let _ = power.wait_for(|on| !on).await;
         return false;
     }
@@ -97,7 +97,7 @@ pub async fn run(
     guest.by_guest.unwrap_or(false)
 }
 
-/// Bytes of the link; waits for ever without one.
+/// Reads from the connection to the node. Never completes if there is no connection.
 async fn read(stream: &mut Option<DuplexStream>, buffer: &mut [u8]) -> usize {
     match stream {
         Some(stream) => stream.read(buffer).await.unwrap_or(0),
@@ -118,10 +118,10 @@ struct Guest {
     endpoint: Endpoint,
     hosts_met: u64,
     standing: GuestStatus,
-    /// Messages that the channel has no room for yet.
+    /// Outgoing messages that do not fit in the channel yet.
     waiting: VecDeque<GuestToHost>,
     log: PathBuf,
-    /// How many are in the log.
+    /// Number of records in the log.
     records: u64,
     log_bytes: u64,
     stdin: VecDeque<Vec<u8>>,
@@ -131,24 +131,24 @@ struct Guest {
     immortal: bool,
     halted: bool,
     paused: bool,
-    /// A signal that came while the process was paused.
+    /// A signal that arrived while the process was paused.
     unheard: Option<u8>,
-    /// How long the disk is written after the end.
+    /// Time that the guest spends flushing its disk after the process exits.
     settles: Duration,
-    /// Until when that is so, and what is told then.
+    /// End time of the flush in progress, and the exit status to report then.
     settling: Option<(Instant, ExitStatus)>,
     beside: SimulatedExecs,
     mute: bool,
     health: Option<HealthReport>,
-    /// Its machine is halted for a migration.
+    /// Whether the VM is paused for a migration.
     still: bool,
-    /// Set once the machine has ended.
+    /// Set once the VM has stopped, to whether the guest initiated the stop.
     by_guest: Option<bool>,
 }
 
 impl Guest {
-    /// Plays steps until one has to wait; answers how long, if it waits for time. A sleep begins anew
-    /// when a message comes in between: scripts are not for measuring.
+    /// Runs script steps until a step blocks, and returns the duration if that step is a sleep. An
+    /// incoming message restarts the sleep, so scripts are unsuitable for timing measurements.
     fn play(&mut self) -> Option<Duration> {
         if let Some((until, status)) = self.settling {
             let left = until.saturating_duration_since(Instant::now());
@@ -195,7 +195,7 @@ impl Guest {
     }
 
     async fn flush(&mut self, stream: &mut Option<DuplexStream>) {
-        // An agent that writes a disk out says nothing meanwhile.
+        // A real agent also sends nothing while it flushes a disk.
         if self.mute || self.still || self.settling.is_some() {
             return;
         }
@@ -221,7 +221,7 @@ impl Guest {
     }
 
     fn receive(&mut self, bytes: &[u8]) {
-        // Out of step is told to the host by the endpoint itself.
+        // The endpoint itself reports a desynchronized stream to the host.
         let _ = self.endpoint.receive(bytes);
         if self.endpoint.hosts_met() > self.hosts_met {
             self.hosts_met = self.endpoint.hosts_met();
@@ -271,7 +271,7 @@ impl Guest {
                     ..Sample::default()
                 })));
             }
-            // Scripts play on.
+            // The script keeps running while frozen.
             HostToGuest::Freeze { frozen } => {
                 self.paused = frozen;
                 self.send(GuestToHost::Frozen { frozen });
@@ -284,7 +284,7 @@ impl Guest {
             HostToGuest::FreezeVolume { volume, seconds } => {
                 self.send(GuestToHost::VolumeFrozen { volume, frozen: seconds > 0 });
             }
-            // A simulated guest asks for none.
+            // A simulated guest never requests kernel modules.
             HostToGuest::Module(_) => {}
             HostToGuest::SetNics(nics) => {
                 let slots = nics.nics.iter().map(|nic| nic.slot).collect();
@@ -340,7 +340,7 @@ impl Guest {
         }
     }
 
-    /// Its health is checked once, by a script that takes no time.
+    /// Runs the health check once, as a script that takes no time.
     fn check(&mut self, spec: &GuestSpec) {
         let Some(check) = &spec.health else { return };
         let code = match Script::read(&check.command).0.first() {

@@ -37,7 +37,7 @@ pub struct SavedGuest {
     beside: SimulatedExecs,
     endpoint: Option<Vec<u8>>,
     hosts_met: u64,
-    /// Encoded.
+    /// The encoded queue of outgoing messages.
     waiting: Vec<u8>,
 }
 
