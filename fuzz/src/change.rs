@@ -1,11 +1,11 @@
-//! How one input is made of another.
+//! Random mutations of fuzz inputs.
 
 use rand::Rng;
 
-/// Bytes at the borders of something: of signs, and of the lengths that our encoding writes in one,
-/// two, four and eight bytes.
+/// Boundary bytes: sign boundaries, and the markers of our variable-length integer encoding (one,
+/// two, four and eight bytes).
 const BYTES: [u8; 12] = [0, 1, 0x7f, 0x80, 0xff, 250, 251, 252, 253, 254, b'"', b'{'];
-/// Lengths and counts that do not fit what follows.
+/// Extreme values for length and count fields.
 const NUMBERS: [u64; 10] = [
     0,
     1 << 16,
@@ -18,7 +18,7 @@ const NUMBERS: [u64; 10] = [
     u64::MAX - 3,
     u64::MAX,
 ];
-/// The longest input that is still made longer.
+/// Inputs above this length are not grown by repetition or by splicing in a seed.
 const LENGTH_MAX: usize = 64 << 10;
 
 pub fn change(input: &mut Vec<u8>, seeds: &[Vec<u8>], words: &[Vec<u8>], random: &mut impl Rng) {
@@ -37,7 +37,7 @@ pub fn change(input: &mut Vec<u8>, seeds: &[Vec<u8>], words: &[Vec<u8>], random:
             input[from..from + width].copy_from_slice(&number[..width]);
         }
         5 => {
-            // A length as our encoding writes it, in place of what stood there.
+            // Replace the range with a large length in our variable-length encoding.
             let number = NUMBERS[random.random_range(0..NUMBERS.len())].to_le_bytes();
             input.splice(part, [253].into_iter().chain(number));
         }

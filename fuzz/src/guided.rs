@@ -1,7 +1,7 @@
 //! Coverage-guided fuzzing, for `cargo xtask fuzz`.
 //!
-//! libFuzzer ends the process, so a process fuzzes one parser. A test may have several.
-//! `BERTH_FUZZ_TARGET` says which call of [`Fuzz::run`] it is, counted from 0.
+//! libFuzzer exits the process, so each process fuzzes one parser. A test may call [`Fuzz::run`]
+//! several times, and `BERTH_FUZZ_TARGET` selects the call by its index, counted from 0.
 
 use crate::Fuzz;
 use std::fmt::Display;

@@ -17,14 +17,14 @@ use std::time::{Duration, Instant};
 
 use rand::Rng as _;
 
-/// Inputs between two looks at the clock.
+/// Number of inputs between two checks of the clock.
 const BURST: usize = 64;
-/// New refusals beyond this teach nothing.
+/// Maximum size of the seed corpus. Further inputs with new errors add little.
 const SEEDS_MAX: usize = 4096;
-/// Changes of one input.
+/// Maximum number of mutations per input.
 const CHANGES_MAX: usize = 6;
 
-/// What a parser is to be tried with.
+/// The configuration of a fuzz run: seeds, dictionary and memory limit.
 #[derive(Clone, Debug)]
 pub struct Fuzz {
     seeds: Vec<Vec<u8>>,
@@ -34,22 +34,22 @@ pub struct Fuzz {
 }
 
 impl Fuzz {
-    /// `seeds` are inputs that the parser takes.
+    /// `seeds` are valid inputs, which the parser must accept.
     pub fn new(seeds: impl IntoIterator<Item = Vec<u8>>) -> Fuzz {
         let seeds: Vec<Vec<u8>> = seeds.into_iter().collect();
         assert!(!seeds.is_empty(), "at least one valid input is needed");
         Fuzz { seeds, words: Vec::new(), memory: 4 << 20, memory_per_byte: 64 }
     }
 
-    /// Texts that mean something to the parser and are strewn in.
+    /// Adds dictionary tokens, which mutations insert into inputs.
     pub fn with_words(mut self, words: &[&str]) -> Fuzz {
         self.words.extend(words.iter().map(|word| word.as_bytes().to_vec()));
         self
     }
 
-    /// The most that the parser may hold at once: so many bytes, and so many for each byte of
-    /// input. Without this it is 4 MiB and 64: serde sets a mebibyte aside for a list, and for each
-    /// list within it, before it has seen an element.
+    /// Limits the parser's peak memory to `bytes`, plus `per_byte` for each byte of input. The
+    /// defaults are 4 MiB and 64, because serde preallocates up to 1 MiB for a list, and for each
+    /// nested list, before it reads an element.
     pub fn with_memory(mut self, bytes: usize, per_byte: usize) -> Fuzz {
         (self.memory, self.memory_per_byte) = (bytes, per_byte);
         self
@@ -118,13 +118,13 @@ impl Fuzz {
     }
 }
 
-/// A refusal without what it says of this very input: numbers, and what stands in quotes.
+/// Reduces an error message to its kind, by removing input-specific numbers and quoted text.
 fn kind(refusal: &str) -> String {
     let pieces = refusal.split(['"', '`', '\'']).step_by(2);
     pieces.flat_map(str::chars).filter(|c| c.is_alphabetic()).take(200).collect()
 }
 
-/// Shows the input if a panic goes past it.
+/// A guard that prints the input if it is dropped during a panic.
 struct Shown<'a>(&'a [u8]);
 
 impl Drop for Shown<'_> {
@@ -153,7 +153,8 @@ mod tests {
     use super::*;
     use std::panic::{AssertUnwindSafe, catch_unwind};
 
-    /// `len u8 | 7 | payload`, with what is planted in it.
+    /// Fuzzes a parser of `len u8 | 7 | payload` with the bug `fault` injected. Returns whether the
+    /// fuzzer found a failure.
     fn broken(fault: fn(&[u8])) -> bool {
         let parse = |input: &[u8]| {
             let [length, 7, rest @ ..] = input else { return Err("no header") };

@@ -1,5 +1,4 @@
-//! Made-up bytes against the messages that a node takes: from its guests, from schedulers, and
-//! from those who want a stream.
+//! Fuzz tests for the messages that a node exchanges with guests, schedulers and stream clients.
 
 use berth_fuzz::Fuzz;
 use berth_model::auth::certificate::{CertificateSubject, Revocation};

@@ -1,8 +1,8 @@
-//! What a loss of power leaves of a volume, whenever it comes.
+//! Crash-consistency tests for volumes: simulates a power loss at every point of an operation.
 //!
-//! QEMU logs each write and flush that it makes to a disk. Each prefix of them is put onto a copy of the disk as
-//! it was before, and between two flushes some subsets as well, for a datastore writes those in any order.
-//! Needs `BERTH_ASSETS`, as the tests of real guests do.
+//! QEMU logs each write and flush to a disk. Each prefix of the log is replayed onto a copy of the
+//! original disk. Random subsets of the writes between two flushes are replayed too, because a
+//! datastore may reorder those writes. Needs `BERTH_ASSETS`, like the tests with real guests.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -23,16 +23,16 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::sync::Arc;
 
-/// Subsets that are tried between two flushes, drawn by this seed.
+/// Number of random subsets to try of the writes between two flushes.
 const SUBSETS: usize = 8;
 const SEED: u64 = 7;
 const SECTOR: usize = 512;
-/// The least that is written at once.
+/// The smallest unit that is written atomically.
 const BLOCK: usize = 4096;
-/// How the name of a state begins that has what was flushed, and nothing else.
+/// Name prefix of the crash states that contain only flushed writes.
 const SAFE: &str = "state 0 ";
 
-/// What QEMU's log says of an entry.
+/// Flags of an entry in QEMU's `blklogwrites` log.
 const FLUSH: u64 = 1;
 const DISCARD: u64 = 4;
 
@@ -87,12 +87,12 @@ impl Disk {
         Disk { root, hypervisor, disk }
     }
 
-    /// The disk as it was before.
+    /// Path of the copy of the disk from before the logged operation.
     fn before(&self) -> PathBuf {
         self.root.path().join("before")
     }
 
-    /// Has a program work on the disk; answers its writes, by the flushes between them.
+    /// Runs a program on the disk and returns its writes, grouped by the flushes between them.
     fn logged(&self, program: &str, words: &[&str]) -> Vec<Vec<Write>> {
         let (path, log) = (self.disk.path(), self.root.path().join("log"));
         fs::copy(&path, self.before()).unwrap();
@@ -107,7 +107,8 @@ impl Disk {
         read_log(&log)
     }
 
-    /// Calls `check` with the name of each state that a loss of power may leave, once the disk is in it.
+    /// Puts the disk into each state that a power loss could leave, and calls `check` with the
+    /// state's name.
     async fn cut(&self, flushed: &[Vec<Write>], mut check: impl AsyncFnMut(&str)) {
         let mut random = StdRng::seed_from_u64(SEED);
         let mut safe: Vec<&Write> = Vec::new();
@@ -147,7 +148,7 @@ fn read_log(path: &Path) -> Vec<Vec<Write>> {
         let (place, length) = (number(at) * SECTOR as u64, number(at + 8) as usize * SECTOR);
         let flags = number(at + 16);
         at += SECTOR;
-        // Zeroes at its end may be missing.
+        // Trailing zeros may be missing from the log file.
         let mut data = Vec::new();
         if flags & DISCARD == 0 {
             data.extend(log.iter().skip(at).take(length));
@@ -177,7 +178,7 @@ fn run(program: &str, words: &[&str]) {
     assert!(output.status.success(), "{program}: {}", String::from_utf8_lossy(&output.stderr));
 }
 
-/// At worst clusters are leaked, or not known to be used once.
+/// Asserts that the qcow2 image has no errors other than leaked clusters or a wrong `OFLAG_COPIED`.
 fn check_disk(disk: &Path, state: &str) {
     let checked = tried("qemu-img", &["check", text(disk)]);
     for said in [checked.stdout, checked.stderr] {
@@ -187,7 +188,8 @@ fn check_disk(disk: &Path, state: &str) {
     }
 }
 
-/// Whatever is left of a snapshot that was being taken or dropped, the disk has what it had, and can be used.
+/// Asserts that a power loss while a snapshot is created or deleted leaves the disk usable and its
+/// data intact.
 async fn check_snapshot(disk: &Disk, word: &str, before: &[&str], after: &[&str]) {
     let flushed = disk.logged("qemu-img", &["snapshot", word, "one"]);
     let content = disk.content(&disk.before());
@@ -202,7 +204,7 @@ async fn check_snapshot(disk: &Disk, word: &str, before: &[&str], after: &[&str]
         assert!(names == before || names == after, "{state}: {names:?}");
         open.take_snapshot("next").await.unwrap();
         open.close().await;
-        // It answers with what it found.
+        // The exit status reports the errors that were found, so it is ignored.
         tried("qemu-img", &["check", "-q", "-r", "all", text(&path)]);
         run("qemu-img", &["check", "-q", text(&path)]);
     })
@@ -223,7 +225,7 @@ async fn a_snapshot_that_was_being_dropped_is_there_or_not() {
     check_snapshot(&disk, "-d", &["one"], &[]).await;
 }
 
-/// From the first write to the last mark that is stored when the disk is closed.
+/// Covers the period from the first write until the last dirty bitmap is stored on close.
 #[tokio::test]
 async fn a_disk_with_marks_keeps_what_was_flushed_and_a_good_mark_tells_all_that_changed() {
     let disk = Disk::new().await;
@@ -237,7 +239,7 @@ async fn a_disk_with_marks_keeps_what_was_flushed_and_a_good_mark_tells_all_that
     let flushed = disk.logged("qemu-io", &writes.map(|write| ["-c", write]).concat());
     let path = disk.disk.path();
     let (before, after) = (disk.content(&disk.before()), disk.content(&path));
-    // Flushes behind which all was there.
+    // Counts the flushes after which all of the data was on disk.
     let mut whole = 0;
     disk.cut(&flushed, async |state| {
         let now = disk.content(&path);
@@ -276,7 +278,7 @@ fn a_volume_that_was_being_deleted_is_deleted_by_whoever_is_told_next() {
     let datastore = Datastore::register(&options).unwrap();
     let (id, epoch) = (VolumeId::from_bytes([1; 16]), Epoch(1));
     let directory = datastore.volume("main", id);
-    // Not begun, renamed, and half deleted.
+    // The three interruption points: not started, moved to the trash, and half deleted.
     for step in 0..3 {
         fs::create_dir_all(&directory).unwrap();
         for file in ["volume.json", "volume.qcow2"] {
@@ -292,7 +294,7 @@ fn a_volume_that_was_being_deleted_is_deleted_by_whoever_is_told_next() {
         assert_eq!(grave.is_some(), step == 0);
         volumes::delete(grave).unwrap();
         assert!(!directory.exists());
-        // What is in the trash goes when a node starts.
+        // The trash is emptied only when a node starts.
         assert_eq!(fs::read_dir(datastore.trash()).unwrap().count(), step);
     }
 }

@@ -80,7 +80,7 @@ impl Cell {
         .unwrap()
     }
 
-    /// Waits for the node, hears its facts and welcomes it.
+    /// Accepts the node's connection, reads its registration and sends `Welcome`.
     async fn meet(&self) -> (Link, HostFacts) {
         let (tcp, _) = self.nodes.accept().await.unwrap();
         let (mut link, _) = self.scheduler.accept(tcp, &[Role::Node]).await.unwrap();
@@ -91,7 +91,7 @@ impl Cell {
         };
         let cell = CellId::from_bytes([9; 16]);
         let incarnation = Incarnation(0);
-        // Nobody answers heartbeats here.
+        // The timeout is long, because this mock scheduler does not answer heartbeats.
         let welcome = FromScheduler::Welcome { cell, incarnation, silent_after_ms: 600_000 };
         link.send(&welcome).await.unwrap();
         (link, *facts)
@@ -159,7 +159,7 @@ fn whole(generation: u64, orders: &[(ContainerId, VmOrder)]) -> FromScheduler {
     FromScheduler::Assignment(Box::new(update))
 }
 
-/// Facts until one ends a run; each is acknowledged.
+/// Collects and acknowledges reported facts, up to the first `VmExited`.
 async fn facts_until_end(link: &mut Link) -> Vec<Fact> {
     let mut heard = Vec::new();
     loop {
@@ -208,14 +208,14 @@ async fn metrics_of(address: SocketAddr) -> String {
 #[actix_rt::test]
 async fn a_node_registers_obeys_reports_and_serves() {
     let cell = Cell::new().await;
-    // Keeps other tests from the port, and lets the node listen there.
+    // Reserves the port against other tests. With `SO_REUSEADDR`, the node can still listen on it.
     let reserved = tokio::net::TcpSocket::new_v4().unwrap();
     reserved.set_reuseaddr(true).unwrap();
     reserved.bind(([127, 0, 0, 1], 0).into()).unwrap();
     let metrics = reserved.local_addr().unwrap();
     let (stop, stopped) = oneshot::channel::<()>();
     let shutdown = async {
-        // A dropped sender ends the node as well.
+        // Dropping the sender also stops the node.
         let _ = stopped.await;
     };
     let running = actix_rt::spawn(berth_node::run(cell.options(metrics), shutdown));

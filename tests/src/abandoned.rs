@@ -1,7 +1,7 @@
-//! Cells of tests that were killed. Their processes, bridges and namespaces stay on the machine, and the
-//! next test that wants the same name or ports could not begin.
+//! Cleans up the cells of killed tests. Their processes, bridges and namespaces stay behind, and
+//! would block the next test that uses the same name or ports.
 //!
-//! Guarantees: a cell whose test still runs is not touched, nor one that no test made.
+//! A cell is never touched if its test is still running, or if it was not created by a test.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -9,21 +9,22 @@ use std::process::{Command, Stdio};
 
 use crate::from_environment;
 
-/// In the state directory of a test's cell, and locked for as long as that test lives.
+/// A file in the state directory of a test's cell. It is locked for as long as the test runs.
 const MARK: &str = "test.lock";
 
-/// Says that the cell of this state directory is a test's, which lives until the file is closed.
+/// Marks the cell in `state` as owned by a running test, until the returned file is closed.
 pub fn mark(state: &Path) -> File {
-    // Nobody must find it before it is locked.
+    // Lock the file under a temporary name, so that other tests never see it unlocked.
     let file = tempfile::NamedTempFile::new_in(state).expect("a file in the state directory");
     file.as_file().lock().expect("nobody else knows the file");
     file.persist(state.join(MARK)).expect("a file can be renamed")
 }
 
-/// Takes down the abandoned cells whose state directories are in `folder`. Their state is kept for
-/// debugging.
+/// Runs `berth down` on the abandoned cells whose state directories are in `folder`. Their state is
+/// kept for debugging.
 pub fn take_down(folder: &Path) {
-    // One test at a time: two `berth down` of one cell would take each other for its `berth up`.
+    // Serialise the cleanup: two concurrent `berth down` runs on one cell would mistake each other
+    // for its `berth up`.
     let turn = File::open(folder).expect("the folder of state directories");
     turn.lock().expect("a folder can be locked");
     for state in list(folder) {

@@ -1,5 +1,5 @@
-//! A cell of the test's own: `berth up` with its own name, ports and state directory, taken down
-//! when the test ends. The test fails if a process of the cell has panicked.
+//! A private cell for one test: `berth up` with its own name, ports and state directory. The cell
+//! is taken down when the test ends. The test fails if a process of the cell has panicked.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -13,15 +13,15 @@ use crate::exposition::Targets;
 use crate::templates::Templates;
 use crate::{abandoned, claims, from_environment, is_long, wait};
 
-/// Of each log, for a test that failed.
+/// Number of warning and error lines to print from each log when a test fails.
 const LAST_COMPLAINTS: usize = 8;
 
-/// Without `--long`, unless a test says otherwise. The usual eight a host take a cell half a minute of a
-/// processor, and most of them are never used.
+/// The default for tests without `--long`. The normal eight spares per host cost a cell half a
+/// minute of CPU time, and most are never used.
 const FEW_SPARES: [&str; 2] = ["--spares", "1"];
 
-/// For `berth up`, in a test with few starts: without `--long` its machines boot, for a template pays only
-/// from some five starts on.
+/// Arguments for `berth up` in a test that starts few containers. Without `--long`, they disable
+/// spares, because a template pays off only after about five starts.
 pub fn few_starts() -> &'static [&'static str] {
     if is_long() { &[] } else { &["--spares", "0"] }
 }
@@ -33,7 +33,7 @@ pub struct Cell {
     arguments: Vec<String>,
     templates: Option<Templates>,
     up: Option<Child>,
-    /// Tells other tests that this one lives.
+    /// Holds the lock that shows other tests that this cell is in use.
     _mark: std::fs::File,
 }
 
@@ -45,24 +45,24 @@ impl Cell {
         Cell::up_prepared(name, port_base, |_| ())
     }
 
-    /// As `up`, with more arguments for `berth up`.
+    /// Like `up`, with extra arguments for `berth up`.
     pub fn up_with(name: &str, port_base: u16, arguments: &[&str]) -> Cell {
         Cell::up_prepared_with(name, port_base, arguments, |_| ())
     }
 
-    /// As `up_with`, but as users run it: with the default number of spare VMs, and without shared
+    /// Like `up_with`, but with production defaults: the default number of spare VMs, and no shared
     /// templates.
     pub fn up_with_defaults(name: &str, port_base: u16, arguments: &[&str]) -> Cell {
         let arguments = arguments.iter().map(|argument| (*argument).to_owned()).collect();
         Cell::launch(name, port_base, arguments, None, |_| ())
     }
 
-    /// As `up`, after `prepare` has put into the state directory what is to be there beforehand.
+    /// Like `up`, but first calls `prepare` to populate the state directory.
     pub fn up_prepared(name: &str, port_base: u16, prepare: impl FnOnce(&Path)) -> Cell {
         Cell::begin(name, port_base, Vec::new(), prepare)
     }
 
-    /// Both.
+    /// Combines `up_prepared` and `up_with`.
     pub fn up_prepared_with(
         name: &str,
         port_base: u16,
@@ -105,8 +105,8 @@ impl Cell {
         cell
     }
 
-    /// Waits until each node has made so many spare VMs. A node starts containers from a template only after it
-    /// has made one of it.
+    /// Waits until each node has created `count` spare VMs. A node starts containers from a
+    /// template only after it has created a spare from that template.
     fn await_spares(&self, count: usize) {
         if count == 0 {
             return;
@@ -123,7 +123,8 @@ impl Cell {
         }
     }
 
-    /// Runs `berth up` again on the same state, as after a loss of processes.
+    /// Runs `berth up` on the cell's state directory. Also used to restart the cell after its
+    /// processes were killed.
     pub fn start(&mut self) {
         let log = std::fs::File::create(self.state.path().join("up.out")).expect("a log file");
         let assets = (!is_simulated(&self.arguments)).then(|| from_environment("BERTH_ASSETS"));
@@ -151,12 +152,13 @@ impl Cell {
         });
     }
 
-    /// What `berth up` has printed so far.
+    /// The output of `berth up` so far.
     pub fn up_output(&self) -> String {
         std::fs::read_to_string(self.state.path().join("up.out")).unwrap_or_default()
     }
 
-    /// kill -9 of `berth up` itself, so that it restarts nothing that the test ends.
+    /// Kills `berth up` itself with SIGKILL, so that it cannot restart processes that the test
+    /// stops.
     pub fn kill_up(&mut self) {
         if let Some(mut child) = self.up.take() {
             child.kill().expect("a child of ours can be killed");
@@ -164,7 +166,7 @@ impl Cell {
         }
     }
 
-    /// The file that says which processes the cell has.
+    /// The parsed `cell.json`, which lists the cell's processes, hosts and datastores.
     pub fn description(&self) -> Value {
         let path = self.state.path().join("cell.json");
         let text =
@@ -172,19 +174,19 @@ impl Cell {
         serde_json::from_str(&text).expect("cell.json is JSON")
     }
 
-    /// The Docker client against replica `replica`, counted from 1.
+    /// A Docker client for the given replica, counted from 1.
     pub fn docker(&self, replica: u16) -> Docker {
         let config = self.state.path().join("docker-config");
         std::fs::create_dir_all(&config).expect("a directory for the client's configuration");
         Docker { host: format!("tcp://127.0.0.1:{}", self.port_base + 10 + replica), config }
     }
 
-    /// `http://127.0.0.1:port` of the API of replica `replica`, counted from 1.
+    /// The base URL of the given replica's API. Replicas are counted from 1.
     pub fn api(&self, replica: u16) -> String {
         format!("http://127.0.0.1:{}", self.port_base + replica)
     }
 
-    /// The number of the replica that leads.
+    /// Waits for a leader and returns its replica number.
     pub fn leader(&self) -> u16 {
         wait::until(Duration::from_secs(30), "one replica leads", || {
             for replica in 1..=3 {
@@ -197,7 +199,7 @@ impl Cell {
         })
     }
 
-    /// kill -9 of one scheduler; `berth up` starts it again.
+    /// Kills one scheduler with SIGKILL. `berth up` restarts it.
     pub fn kill_scheduler(&self, replica: u16) {
         let pid = self.pids("scheduler", Some(replica))[0];
         kill(pid);
@@ -206,19 +208,21 @@ impl Cell {
         });
     }
 
-    /// Waits until replica `replica` runs again and knows a leader.
+    /// Waits until the given replica is running again and knows the leader.
     pub fn await_scheduler(&self, replica: u16) {
         wait::until(Duration::from_secs(60), "the scheduler is back and ready", || {
             fetch(&format!("{}/readyz", self.api(replica))).map(|_| ())
         });
     }
 
-    /// kill -9 of every process of ours, hypervisors apart. `berth up` must be gone before.
+    /// Kills all of the cell's processes except hypervisors with SIGKILL. `berth up` must have
+    /// exited first.
     pub fn kill_all_processes(&self) {
         self.kill_processes(&["scheduler", "node", "keeper", "switch"]);
     }
 
-    /// kill -9 of all processes of these kinds; `berth up` starts them again if it is there.
+    /// Kills all processes of the given kinds with SIGKILL. `berth up` restarts them if it is
+    /// running.
     pub fn kill_processes(&self, kinds: &[&str]) {
         for kind in kinds {
             for pid in self.pids(kind, None) {
@@ -230,7 +234,7 @@ impl Cell {
         }
     }
 
-    /// Pids of the cell's processes of one kind, of one number if given.
+    /// PIDs of the cell's processes of one kind, optionally limited to one replica or host number.
     pub fn pids(&self, kind: &str, number: Option<u16>) -> Vec<u32> {
         let description = self.description();
         let processes = description["processes"].as_array().expect("a list of processes");
@@ -244,18 +248,18 @@ impl Cell {
         pids
     }
 
-    /// Pids of the container VMs' hypervisors that run, from the hosts' run directories. Those of spare
-    /// machines, which come and go, are not among them.
+    /// PIDs of the hypervisors of running container VMs, read from the hosts' run directories.
+    /// Spare VMs are excluded.
     pub fn hypervisors(&self) -> BTreeSet<u32> {
         self.hypervisors_that_are(false)
     }
 
-    /// Takes the power from every container VM that runs.
+    /// Kills the hypervisor of every running container VM, which is a power cut for the guest.
     pub fn kill_hypervisors(&self) {
         self.hypervisors().into_iter().for_each(kill);
     }
 
-    /// Pids of the hypervisors of spare machines.
+    /// PIDs of the hypervisors of spare VMs.
     pub fn spare_hypervisors(&self) -> BTreeSet<u32> {
         self.hypervisors_that_are(true)
     }
@@ -274,7 +278,7 @@ impl Cell {
         found
     }
 
-    /// Bytes that container VMs have written as output so far, over all datastores.
+    /// Total size in bytes of the container VMs' output logs, over all datastores.
     pub fn output_bytes(&self) -> u64 {
         let description = self.description();
         let mut bytes = 0;
@@ -290,7 +294,7 @@ impl Cell {
         bytes
     }
 
-    /// Where the cell keeps a datastore.
+    /// The path of the named datastore.
     pub fn datastore(&self, name: &str) -> PathBuf {
         let description = self.description();
         let datastores = description["datastores"].as_array().expect("a list of datastores");
@@ -299,12 +303,13 @@ impl Cell {
         PathBuf::from(path.unwrap_or_else(|| panic!("no datastore {name} in {description}")))
     }
 
-    /// The archive of one of the images that `cargo xtask images` makes.
+    /// The path of an image archive built by `cargo xtask images`.
     pub fn image_archive(name: &str) -> PathBuf {
         PathBuf::from(from_environment("BERTH_IMAGES")).join(format!("{name}.tar"))
     }
 
-    /// The lines of the cell's logs that report a panic. A process survives one in a background task.
+    /// The lines of the cell's logs that report a panic. A process survives a panic in a background
+    /// task, so only the log shows it.
     fn panics(&self) -> Vec<String> {
         let logs = files_below(&self.state.path().join("log"));
         let bytes: Vec<u8> =
@@ -313,7 +318,8 @@ impl Cell {
         text.lines().filter(|line| line.contains("panicked at")).map(str::to_owned).collect()
     }
 
-    /// The logs go with the state directory, so what they say of a failure is said here.
+    /// Prints the last warnings and errors of each log, because the logs are deleted with the state
+    /// directory.
     fn print_complaints(&self) {
         let mut logs = files_below(&self.state.path().join("log"));
         logs.sort();
@@ -339,7 +345,7 @@ impl Drop for Cell {
         if let Some(templates) = &self.templates {
             templates.take_from(self.state.path());
         }
-        // Not `from_environment`, which panics.
+        // Avoid `from_environment` here, because it panics.
         let berth = std::env::var("BERTH_BIN").unwrap_or_default();
         let down = Command::new(berth)
             .arg("down")
@@ -348,7 +354,8 @@ impl Drop for Cell {
             .stdin(Stdio::null())
             .output();
         if let Some(mut child) = self.up.take() {
-            // `berth down` ends it; if it did not, the test must not leave it behind.
+            // `berth down` should have stopped `berth up`. If not, kill it, so that the test leaks
+            // no process.
             if let Ok(None) = child.try_wait()
                 && let Err(error) = child.kill()
             {
@@ -371,7 +378,7 @@ impl Drop for Cell {
     }
 }
 
-/// What `url` answers, if it answers with success.
+/// Fetches `url` and returns the body, or an error if the response is not successful.
 pub fn fetch(url: &str) -> Result<String, String> {
     let output = Command::new("curl")
         .args(["--silent", "--show-error", "--fail", "--max-time", "5", url])
@@ -393,28 +400,28 @@ fn kill(pid: u32) {
     assert!(status.expect("`kill` is on PATH").success(), "kill -9 {pid}");
 }
 
-/// Whether a process runs; a zombie does not.
+/// Whether a process is running. A zombie counts as not running.
 fn alive(pid: u32) -> bool {
     std::fs::read_to_string(format!("/proc/{pid}/stat"))
         .is_ok_and(|stat| !stat.rsplit(") ").next().unwrap_or_default().starts_with('Z'))
 }
 
-/// The hypervisors that run of a host with this run directory, each with the file that names it.
+/// The PID file and PID of each running hypervisor under a host's run directory.
 pub(crate) fn hypervisors_below(run: &Path) -> Vec<(PathBuf, u32)> {
     let files = files_below(run).into_iter().filter(|file| file.ends_with("hypervisor.pid"));
     let named = files.filter_map(|file| {
         let pid = std::fs::read_to_string(&file).ok()?.lines().nth(1)?.trim().parse().ok()?;
         Some((file, pid))
     });
-    // A file outlives its process, whose pid may be another's by now, also of another cell's hypervisor.
-    // A zombie has no output.
+    // A PID file can be stale, and the PID may have been reused, even by another cell's hypervisor.
+    // So check that the process's stderr is in this run directory. A zombie has no stderr.
     let writes_there = |pid: u32| {
         std::fs::read_link(format!("/proc/{pid}/fd/2")).is_ok_and(|log| log.starts_with(run))
     };
     named.filter(|(_, pid)| writes_there(*pid)).collect()
 }
 
-/// All files below `folder`; what vanishes while it is read is left out.
+/// Lists all files below `folder` recursively. Entries that disappear during the scan are skipped.
 pub fn files_below(folder: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(folder).into_iter().flatten().flatten() {

@@ -1,7 +1,8 @@
-//! Reports each claim of a test that makes many on one cell.
+//! Reports each claim (a named check) of a test that checks many things on one cell.
 //!
-//! [`claim`] names what the following code checks. [`Claims`] prints the result of each when the test ends.
-//! A failure within [`independently`] lets the test go on, so that it does not hide later claims.
+//! [`claim`] names the check that the following code performs. [`Claims`] prints each result when
+//! the test ends. After a failure inside [`independently`], the test continues, so that the failure
+//! does not hide later claims.
 
 use std::cell::RefCell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -16,7 +17,8 @@ struct Record {
 }
 
 thread_local! {
-    /// Each test has a thread of its own. `None` while no [`Claims`] would report a failure.
+    /// The record of the test on this thread. `None` if there is no [`Claims`] guard to report
+    /// failures.
     static RECORD: RefCell<Option<Record>> = const { RefCell::new(None) };
 }
 
@@ -30,7 +32,7 @@ impl Record {
     }
 }
 
-/// Begins a claim; the one before it has held.
+/// Starts a new claim and marks the previous claim as passed.
 pub fn claim(what: &str) {
     eprintln!("-- {what}");
     RECORD.with_borrow_mut(|record| {
@@ -41,10 +43,11 @@ pub fn claim(what: &str) {
     });
 }
 
-/// Runs claims that later ones do not build on. If one fails, the test goes on and fails at its end.
+/// Runs claims that later claims do not depend on. If a claim fails, the test continues and fails
+/// at the end.
 ///
 /// # Panics
-/// Without [`Claims`].
+/// If there is no [`Claims`] guard.
 pub fn independently(claims: impl FnOnce()) {
     let end_claim = |held| {
         RECORD.with_borrow_mut(|record| {

@@ -1,4 +1,4 @@
-//! The `berth` command line against one replica of a cell.
+//! Runs the `berth` command line against one replica of a cell.
 
 use std::process::{Command, Stdio};
 
@@ -8,7 +8,7 @@ use crate::cell::Cell;
 use crate::docker::{Outcome, finish};
 use crate::from_environment;
 
-/// Runs to its end, at most 120 s.
+/// Runs the command to completion, with a timeout of 120 s.
 pub fn run(cell: &Cell, replica: u16, arguments: &[&str]) -> Outcome {
     let child = Command::new(from_environment("BERTH_BIN"))
         .args(arguments)
@@ -21,31 +21,32 @@ pub fn run(cell: &Cell, replica: u16, arguments: &[&str]) -> Outcome {
     finish(child, &format!("berth {}", arguments.join(" ")))
 }
 
-/// Runs and gives the trimmed standard output.
+/// Runs the command and returns its trimmed standard output.
 ///
 /// # Panics
-/// If it fails.
+/// If the command fails.
 pub fn ok(cell: &Cell, replica: u16, arguments: &[&str]) -> String {
     run(cell, replica, arguments).expect_success(&format!("berth {}", arguments.join(" ")))
 }
 
-/// Runs with `-o json` and gives the answer.
+/// Runs the command with `-o json` and returns the parsed output.
 ///
 /// # Panics
-/// If it fails or answers with something else.
+/// If the command fails or its output is not JSON.
 pub fn json(cell: &Cell, replica: u16, arguments: &[&str]) -> Value {
     let mut all = arguments.to_vec();
-    // What stands behind the image of a create is its command.
+    // For `create`, insert the option first, because arguments after the image are the container's
+    // command.
     let end = if arguments[0] == "create" { 1 } else { all.len() };
     all.splice(end..end, ["-o", "json"]);
     let text = ok(cell, replica, &all);
     serde_json::from_str(&text).unwrap_or_else(|error| panic!("{all:?}: {error}: {text}"))
 }
 
-/// The name of the host that a container VM runs on, or ran on last.
+/// The name of the host that a container VM runs on, or last ran on.
 ///
 /// # Panics
-/// If it never ran.
+/// If the VM has never run.
 pub fn host_of(cell: &Cell, container: &str) -> String {
     let vm = json(cell, 1, &["get", "container-vm", container]);
     vm["host"].as_str().unwrap_or_else(|| panic!("no host in {vm}")).to_owned()

@@ -9,7 +9,7 @@ use std::thread;
 use crate::docker::Docker;
 
 pub struct CutConnections {
-    /// A client that goes through the proxy.
+    /// A Docker client that connects through the proxy.
     pub docker: Docker,
     address: SocketAddr,
     is_closed: Arc<AtomicBool>,

@@ -1,27 +1,29 @@
-//! PostgreSQL in a container: run with its tables on a volume, asked, put under load, and looked at for what is
-//! lost or torn.
+//! Helpers for PostgreSQL in a container: run it with its data on a volume, query it, put it under
+//! load, and check for lost or torn writes.
 
 use std::time::Duration;
 
 use crate::docker::Docker;
 use crate::wait;
 
-/// Whether each transaction of the load is there as a whole.
+/// A query that is true if every pgbench transaction was applied atomically.
 const WHOLE: &str = "select (select sum(delta) from pgbench_history) = (select sum(abalance) from \
                      pgbench_accounts)";
-/// Those on the search path are a script in Perl, which takes a translated guest seconds to begin.
+/// Full paths, because the commands on `PATH` are Perl wrappers that take seconds to start under
+/// TCG.
 const PSQL: &str = "/usr/lib/postgresql/15/bin/psql";
 const PGBENCH: &str = "/usr/lib/postgresql/15/bin/pgbench";
 const CHECK: &str = "/usr/lib/postgresql/15/bin/pg_amcheck";
 
-/// Answers once it serves.
+/// Starts PostgreSQL and returns once it accepts queries.
 pub fn run_database(docker: &Docker, name: &str, volume: &str) {
     let mount = format!("{volume}:/var/lib/postgresql");
     docker.ok(&["run", "-d", "--name", name, "-v", &mount, "postgres"]);
     ask(docker, name, "select 1");
 }
 
-/// Waits until the database answers. The question is put again where it did not, so it is to bear that.
+/// Runs a query and returns its output. The query is retried until it succeeds, so it must be
+/// idempotent.
 pub fn ask(docker: &Docker, name: &str, question: &str) -> String {
     let psql = ["exec", "-u", "postgres", name, PSQL, "-qAt", "-c", question];
     wait::until(Duration::from_secs(600), "the database answers", || {
@@ -34,25 +36,25 @@ pub fn ask(docker: &Docker, name: &str, question: &str) -> String {
     })
 }
 
-/// Makes the tables of the load.
+/// Creates the pgbench tables.
 pub fn make_tables(docker: &Docker, name: &str) {
     docker.ok(&["exec", "-u", "postgres", name, PGBENCH, "-i", "-q"]);
 }
 
-/// Four clients change the tables, until the container ends.
+/// Starts four pgbench clients, which run until the container stops.
 pub fn put_under_load(docker: &Docker, name: &str) {
-    // `-n`: else it begins by emptying the history.
+    // Without `-n`, pgbench would start by truncating the history table.
     let load = [PGBENCH, "-n", "-c", "4", "-T", "100000"];
     docker.ok(&[&["exec", "-d", "-u", "postgres", name][..], &load].concat());
 }
 
-/// How many the load has committed so far.
+/// The number of transactions that pgbench has committed so far.
 pub fn transactions(docker: &Docker, name: &str) -> u64 {
     let count = ask(docker, name, "select count(*) from pgbench_history");
     count.parse().expect("a number")
 }
 
-/// Waits until the load has committed more than `count`.
+/// Waits until pgbench has committed more than `count` transactions.
 pub fn await_transactions(docker: &Docker, name: &str, count: u64) {
     wait::until(Duration::from_secs(600), "transactions are committed", || {
         let now = transactions(docker, name);
@@ -61,7 +63,7 @@ pub fn await_transactions(docker: &Docker, name: &str, count: u64) {
 }
 
 /// # Panics
-/// If a transaction of the load is there in part.
+/// If a pgbench transaction was only partly applied.
 pub fn check_transactions(docker: &Docker, name: &str) {
     assert_eq!(ask(docker, name, WHOLE), "t", "a transaction is there in part");
 }

@@ -1,4 +1,4 @@
-//! A DHCP server on the network that a cell's hosts share: that of the busybox image.
+//! A DHCP server on the network that a cell's hosts share. It is `udhcpd` from the busybox image.
 
 use std::fs::{self, File};
 use std::process::{Child, Command, Stdio};
@@ -8,7 +8,7 @@ use crate::cell::Cell;
 use crate::outside::Outside;
 use crate::wait;
 
-/// Ends when dropped.
+/// The server is killed on drop.
 pub struct DhcpServer {
     directory: tempfile::TempDir,
     process: Child,
@@ -20,7 +20,7 @@ impl DhcpServer {
     pub fn start(machine: &Outside, network: &str) -> DhcpServer {
         let directory = tempfile::tempdir().expect("a directory for the server");
         let path = |name: &str| directory.path().join(name);
-        // The image's one program lies in its only layer under the first of its names.
+        // The image's only layer stores the busybox binary under its first hard link name, `bin/[`.
         let unpack = "tar -xOf \"$0\" --wildcards '*.tar' | tar -xOf - 'bin/[' > \"$1\" && \
                       chmod 755 \"$1\"";
         let unpacked = Command::new("sh")

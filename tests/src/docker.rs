@@ -1,4 +1,4 @@
-//! The stock `docker` command line against one Docker endpoint.
+//! Runs the stock `docker` command line against one Docker endpoint.
 
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
@@ -15,7 +15,7 @@ pub struct Docker {
     pub config: PathBuf,
 }
 
-/// How a command of the client ended.
+/// The exit code and output of a client command.
 #[derive(Debug)]
 pub struct Outcome {
     pub code: Option<i32>,
@@ -41,7 +41,7 @@ impl Docker {
         command
     }
 
-    /// Any program that goes by the environment of the `docker` command line.
+    /// A command for any program that reads the `docker` client's environment variables.
     pub fn client(&self, program: &str) -> Command {
         let mut command = Command::new(program);
         command
@@ -52,7 +52,7 @@ impl Docker {
         command
     }
 
-    /// Gives the client Compose and buildx.
+    /// Installs the Compose and buildx plugins for this client.
     pub fn install_plugins(&self) {
         install_plugins(&self.config);
     }
@@ -64,19 +64,20 @@ impl Docker {
         }
     }
 
-    /// Runs a client, such as `berth` or `docker`, in `directory`. It has time for a builder to start.
+    /// Runs a client, such as `berth` or `docker`, in `directory`. The timeout is long enough for a
+    /// builder to start.
     pub fn run_in(&self, directory: &Path, program: &str, line: &str) -> Outcome {
         let mut command = self.client(program);
         command.current_dir(directory).args(line.split(' '));
         finish_within(spawn(command), line, Duration::from_secs(600))
     }
 
-    /// Runs to its end, at most 120 s.
+    /// Runs the command to completion, with a timeout of 120 s.
     pub fn run(&self, arguments: &[&str]) -> Outcome {
         self.run_with_input(arguments, None)
     }
 
-    /// As `run`, with `input` on standard input.
+    /// Like `run`, with `input` on standard input.
     pub fn run_with_input(&self, arguments: &[&str], input: Option<&[u8]>) -> Outcome {
         let mut child = self
             .command(arguments)
@@ -92,10 +93,10 @@ impl Docker {
         finish(child, &format!("docker {}", arguments.join(" ")))
     }
 
-    /// Runs and gives the trimmed standard output.
+    /// Runs the command and returns its trimmed standard output.
     ///
     /// # Panics
-    /// If it fails.
+    /// If the command fails.
     pub fn ok(&self, arguments: &[&str]) -> String {
         self.run(arguments).expect_success(&format!("docker {}", arguments.join(" ")))
     }
@@ -108,13 +109,13 @@ pub fn install_plugins(config: &Path) {
     std::os::unix::fs::symlink(plugins, config.join("cli-plugins")).expect("a link");
 }
 
-/// Starts a client that is given no input; see [`finish`].
+/// Starts a client with no standard input; see [`finish`].
 pub fn spawn(mut command: Command) -> Child {
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     command.spawn().expect("the `docker` client is on PATH")
 }
 
-/// Collects both outputs of `child` while it runs, and kills it after 120 s.
+/// Collects the stdout and stderr of `child` until it exits. Kills it and panics after 120 s.
 pub fn finish(child: Child, what: &str) -> Outcome {
     finish_within(child, what, Duration::from_secs(120))
 }

@@ -1,4 +1,4 @@
-//! What a cell's processes serve at `/metrics`: where, how to get it, and single values of it.
+//! Finds and scrapes the `/metrics` endpoints of a cell's processes.
 
 use std::process::Command;
 
@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::cell::Cell;
 
-/// The addresses, and the certificate that opens the nodes'.
+/// The metrics URLs, and the client certificate that the nodes require.
 pub struct Targets {
     pub schedulers: Vec<String>,
     pub nodes: Vec<String>,
@@ -44,7 +44,7 @@ impl Targets {
         targets
     }
 
-    /// The whole text at `url`.
+    /// Fetches the full metrics text from `url`.
     pub fn fetch(&self, url: &str) -> Result<String, String> {
         let output = Command::new("curl")
             .args(["--silent", "--show-error", "--fail", "--max-time", "5"])

@@ -16,13 +16,13 @@ pub struct Host {
     pub address: IpAddr,
     pub number: u16,
     run: PathBuf,
-    /// The bridge's end of its pair of links.
+    /// The bridge-side end of the host's veth pair.
     link: String,
 }
 
 impl Host {
     /// # Panics
-    /// If they have no network of their own.
+    /// If the hosts do not have their own network namespaces.
     pub fn all(cell: &Cell) -> Vec<Host> {
         let description = cell.description();
         assert_eq!(description["isolation"], "namespaces", "hosts are on the machine's loopback");
@@ -38,22 +38,23 @@ impl Host {
         hosts.collect()
     }
 
-    /// To all that runs there: `KILL` is its death, `STOP` makes it stand still until `CONT`.
+    /// Sends a signal to every process of the host. `KILL` simulates a host crash, and `STOP`
+    /// freezes the host until `CONT`.
     pub fn signal(&self, cell: &Cell, signal: Signal) {
-        // Who starts hypervisors goes first.
+        // Signal the node first, so that it cannot start more hypervisors.
         for kind in ["node", "keeper", "switch"] {
             self.signal_process(cell, kind, signal);
         }
-        // Those of spare machines too.
+        // This includes the hypervisors of spare VMs.
         hypervisors_below(&self.run).into_iter().for_each(|(_, pid)| send(pid, signal));
     }
 
-    /// To its `node`, `keeper` or `switch` alone.
+    /// Sends a signal to only the host's `node`, `keeper` or `switch`.
     pub fn signal_process(&self, cell: &Cell, kind: &str, signal: Signal) {
         cell.pids(kind, Some(self.number)).into_iter().for_each(|pid| send(pid, signal));
     }
 
-    /// Its network is gone; its datastores are not.
+    /// Disconnects the host's network. Its datastores stay reachable.
     pub fn cut(&self) {
         ip(&["link", "set", &self.link, "down"]);
     }
@@ -62,7 +63,7 @@ impl Host {
         ip(&["link", "set", &self.link, "up"]);
     }
 
-    /// Nothing that it sends to this TCP port arrives, or does again.
+    /// Blocks or unblocks the host's outgoing traffic to a TCP port.
     pub fn block(&self, cell: &Cell, port: u16, is_blocked: bool) {
         let (node, port) = (self.process(cell, "node"), port.to_string());
         let namespace = node["namespace"].as_str().expect("a name");
@@ -70,7 +71,7 @@ impl Host {
         ip(&["-n", namespace, "rule", verb, "ipproto", "tcp", "dport", &port, "blackhole"]);
     }
 
-    /// What the cell's description says of its `node`, `keeper` or `switch`.
+    /// The entry in `cell.json` for the host's `node`, `keeper` or `switch`.
     pub fn process(&self, cell: &Cell, kind: &str) -> serde_json::Value {
         let description = cell.description();
         let mut all = description["processes"].as_array().expect("a list of processes").iter();

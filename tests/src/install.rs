@@ -13,19 +13,20 @@ use crate::docker::{Outcome, finish};
 use crate::{from_environment, wait};
 
 pub const REPLICAS: std::ops::RangeInclusive<u16> = 1..=3;
-/// Each process keeps its certificate and key under this name, beside its configuration.
+/// Name prefix of the directory that holds a process's certificate and key.
 const OWN: &str = "own";
 
-/// Everything in one directory; the processes end with it.
+/// A cell with all of its files in one temporary directory. Its processes are killed on drop.
 pub struct Install {
     dir: tempfile::TempDir,
-    /// Listeners are here and up to 60 further.
+    /// The base port. Listeners use this port and up to 60 above it.
     ports: u16,
     running: Vec<(String, Child)>,
 }
 
 impl Install {
-    /// The authority, the schedulers' files, and the client certificate `alice`.
+    /// Creates the CA, the schedulers' certificates and configuration, and the client certificate
+    /// `alice`.
     pub fn new(ports: u16) -> Install {
         let dir = tempfile::Builder::new().prefix("berth-").tempdir().expect("a directory");
         let cell = Install { dir, ports, running: Vec::new() };
@@ -55,12 +56,12 @@ impl Install {
         self.listener(20, replica)
     }
 
-    /// Where a scheduler takes the sessions of nodes.
+    /// The address at which a scheduler accepts node sessions.
     pub fn nodes(&self, replica: u16) -> SocketAddr {
         self.listener(30, replica)
     }
 
-    /// Where the node of host N serves streams.
+    /// The address at which a host's node serves streams.
     pub fn streams(&self, host: u16) -> SocketAddr {
         self.listener(40, host)
     }
@@ -69,14 +70,15 @@ impl Install {
         ([127, 0, 0, 1], self.ports + kind + number).into()
     }
 
-    /// A new certificate for a process, which it reads at its next start; answers it without `.pem`.
+    /// Issues a new certificate, which the process reads at its next start. Returns the path
+    /// without `.pem`.
     pub fn certify(&self, role: &str, id: &str) -> PathBuf {
         let out = self.path(&format!("{OWN}-{role}-{id}"));
         self.issue_to(role, id, &out);
         out.join(format!("{role}-{id}"))
     }
 
-    /// A client's certificate, without `.pem`.
+    /// Issues a client certificate. Returns the path without `.pem`.
     pub fn issue(&self, id: &str, out: &str) -> PathBuf {
         let out = self.path(out);
         self.issue_to("client", id, &out);
@@ -122,7 +124,8 @@ impl Install {
         )
     }
 
-    /// Returns once all listen: two can lead and answer before the third has begun.
+    /// Starts the schedulers and waits until all are listening. Two of them can form a quorum
+    /// before the third has started.
     pub fn start(&mut self) {
         REPLICAS.for_each(|replica| self.start_scheduler(replica));
         for replica in REPLICAS {
@@ -140,7 +143,7 @@ impl Install {
         self.spawn("scheduler", &replica.to_string(), &config);
     }
 
-    /// Configures and starts the node of host N, which has this id and a certificate.
+    /// Configures and starts a host's node. A certificate for `id` must already exist.
     pub fn start_node(&mut self, host: u16, id: &str) {
         let folder = self.path(&format!("host-{host}"));
         fs::create_dir_all(folder.join("store")).expect("a directory for a node");
@@ -179,7 +182,7 @@ impl Install {
         self.running.push((name, child));
     }
 
-    /// Ends a process as its operator would.
+    /// Stops a process gracefully with SIGTERM.
     pub fn stop(&mut self, kind: &str, id: &str) {
         let name = format!("{kind}-{id}");
         let position = self.running.iter().position(|(running, _)| *running == name);
@@ -202,7 +205,7 @@ impl Install {
         self.ask(replica, &[arguments, &shown].concat())
     }
 
-    /// `alice` asks.
+    /// Runs a command with the certificate of the administrator `alice`.
     pub fn admin(&self, replica: u16, arguments: &[&str]) -> Outcome {
         self.certified(replica, &self.path("pki/client-alice"), arguments)
     }
@@ -234,7 +237,7 @@ pub fn berth(arguments: &[&str]) -> Outcome {
 }
 
 /// # Panics
-/// If it succeeded, or its error does not hold `word`.
+/// If the command succeeded, or its error output does not contain `word`.
 pub fn refused(outcome: &Outcome, word: &str) {
     assert_ne!(outcome.code, Some(0), "{outcome:?}");
     assert!(outcome.stderr.contains(word), "`{word}` is not in: {outcome:?}");

@@ -1,11 +1,12 @@
-//! Network namespaces joined by a bridge, whose links can be cut one way or both.
+//! Network namespaces joined by a bridge, whose links can be cut in one or both directions.
 //!
 //! ```text
 //!   <name>-br ──┬── <name>-v1 ═ eth0 10.84.x.1 in <name>-s1
 //!               └── <name>-v2 ═ eth0 10.84.x.2 in <name>-s2
 //! ```
-//! A cut is a route that swallows: what the sender sends is gone, and neither side is told.
-//! Nothing of the machine's own network is reached from here, nor the other way round.
+//!
+//! A cut is a blackhole route: packets are dropped, and the receiver is not notified. The
+//! namespaces are isolated from the test machine's own network in both directions.
 
 use std::fs::File;
 use std::net::Ipv4Addr;
@@ -15,10 +16,11 @@ use std::process::{Command, Stdio};
 
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-/// Returns `false` for root. Otherwise runs the calling test again under `sudo`, and returns `true`.
+/// Returns `false` for root. Otherwise runs the calling test again under `sudo`, and returns
+/// `true`.
 ///
 /// # Panics
-/// If the test failed or did not run there, or if `sudo` needs a password.
+/// If the test failed or did not run under `sudo`, or if `sudo` needs a password.
 pub fn ran_as_root() -> bool {
     if rustix::process::geteuid().is_root() {
         return false;
@@ -43,7 +45,8 @@ pub fn ran_as_root() -> bool {
     true
 }
 
-/// Removed when dropped; the processes inside must be gone by then.
+/// A set of bridged network namespaces, removed on drop. The processes inside must have exited by
+/// then.
 pub struct Islands {
     name: String,
     subnet: u8,
@@ -51,7 +54,7 @@ pub struct Islands {
 }
 
 impl Islands {
-    /// Makes `count` of them, in place of what a killed test has left behind. Only root may.
+    /// Creates `count` namespaces, replacing any that a killed test left behind. Requires root.
     pub fn make(name: &str, subnet: u8, count: usize) -> Islands {
         let islands = Islands { name: name.to_owned(), subnet, count };
         islands.remove();
@@ -78,19 +81,19 @@ impl Islands {
         Ipv4Addr::new(10, 84, self.subnet, last)
     }
 
-    /// A command that runs inside.
+    /// A command that runs in the namespace with index `at`.
     pub fn command(&self, at: usize, program: &str) -> Command {
         let mut command = Command::new("ip");
         command.args(["netns", "exec", &self.namespace(at), program]);
         command
     }
 
-    /// For threads that want to connect from inside.
+    /// A handle for each namespace, for threads that connect from inside.
     pub fn doors(&self) -> Vec<Door> {
         (0..self.count).map(|at| Door::to(&self.namespace(at))).collect()
     }
 
-    /// Nothing that `from` sends reaches `to` any more.
+    /// Drops all packets from namespace `from` to namespace `to`.
     pub fn cut(&self, from: usize, to: usize) {
         self.route("replace", from, to);
     }
@@ -108,7 +111,7 @@ impl Islands {
         format!("{}-br", self.name)
     }
 
-    /// The machine's end of the pair of links.
+    /// The bridge-side end of a namespace's veth pair.
     fn outside(&self, at: usize) -> String {
         format!("{}-v{}", self.name, at + 1)
     }
@@ -119,7 +122,8 @@ impl Islands {
 
     fn remove(&self) {
         for at in 0..self.count {
-            // Goes with its namespace, but only once nobody holds that any more.
+            // Delete the veth explicitly, because it lingers for as long as anything holds its
+            // namespace open.
             let outside = self.outside(at);
             if Path::new("/sys/class/net").join(&outside).exists() {
                 ip(&["link", "del", &outside]);
@@ -140,14 +144,14 @@ impl Drop for Islands {
     }
 }
 
-/// The way into one namespace, and back.
+/// A handle with which a thread enters a network namespace and returns from it.
 pub struct Door {
     inside: File,
     outside: File,
 }
 
 impl Door {
-    /// Into the namespace that `ip netns` knows by this name.
+    /// Opens the namespace that has this name in `ip netns`.
     pub fn to(namespace: &str) -> Door {
         let inside = File::open(Path::new("/run/netns").join(namespace));
         let outside = File::open("/proc/thread-self/ns/net");
@@ -157,7 +161,7 @@ impl Door {
         }
     }
 
-    /// What `work` connects to, it reaches from inside. Connections stay where they were made.
+    /// Runs `work` inside the namespace. Sockets stay in the namespace in which they were created.
     pub fn within<T>(&self, work: impl FnOnce() -> T) -> T {
         go(&self.inside);
         let done = work();
@@ -166,14 +170,14 @@ impl Door {
     }
 }
 
-/// For this thread alone.
+/// Moves the calling thread, and no other, into a network namespace.
 fn go(namespace: &File) {
     let gone = move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network));
     gone.expect("whoever makes a namespace may enter it");
 }
 
 /// # Panics
-/// If it fails.
+/// If the `ip` command fails.
 pub fn ip(words: &[&str]) {
     let output = Command::new("ip").args(words).output().expect("`ip` is on PATH");
     assert!(

@@ -1,4 +1,4 @@
-//! What is still on a cell's datastores once all container VMs and volumes are removed.
+//! Checks that a cell's datastores are clean after all container VMs and volumes are removed.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -6,8 +6,8 @@ use std::time::Duration;
 use crate::cell::Cell;
 use crate::wait;
 
-/// Waits until no datastore holds anything of a container VM or volume, nor anything half made or to be
-/// deleted. A removal frees the name at once and the directory a little later.
+/// Waits until no datastore holds any container VM, volume, spool or trash files. A removal frees
+/// the name immediately, but deletes the directory a little later.
 pub fn await_none(cell: &Cell) {
     wait::until(Duration::from_secs(60), "nothing is left on the datastores", || {
         let left = list(cell);
@@ -21,9 +21,9 @@ fn list(cell: &Cell) -> Vec<PathBuf> {
     for datastore in description["datastores"].as_array().expect("a list of datastores") {
         let path = PathBuf::from(datastore["path"].as_str().expect("a path"));
         let folders = ["containers", "spool", "trash"].map(|folder| path.join(folder));
-        // Each endpoint has a folder for its volumes, which stays.
+        // Each endpoint has a permanent folder for its volumes, so check only inside it.
         for folder in folders.into_iter().chain(entries(&path.join("volumes"))) {
-            // Each look of a node at its datastores writes a file for a moment.
+            // Ignore the short-lived files that nodes write to probe their datastores.
             left.extend(entries(&folder).filter(|path| {
                 let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
                 !name.starts_with("probe-")

@@ -28,7 +28,7 @@ mod templates;
 pub mod tmpfs;
 pub mod wait;
 
-/// Whether this is a run of `cargo xtask test --long`, which has the full counts.
+/// Whether this is a run of `cargo xtask test --long`, which uses higher counts and durations.
 pub fn is_long() -> bool {
     std::env::var_os("BERTH_LONG").is_some()
 }
@@ -38,10 +38,10 @@ pub fn by_length<T>(ordinary: T, long: T) -> T {
     if is_long() { long } else { ordinary }
 }
 
-/// A file or program that `cargo xtask test` names in the environment.
+/// Returns the path that `cargo xtask test` has put in an environment variable.
 ///
 /// # Panics
-/// If it is not set: a test that cannot run says so and fails.
+/// If the variable is not set, so that a test that cannot run fails instead of being skipped.
 pub fn from_environment(variable: &str) -> String {
     std::env::var(variable).unwrap_or_else(|_| {
         panic!("{variable} is not set; run these tests through `cargo xtask test`, which sets it")

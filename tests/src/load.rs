@@ -1,8 +1,9 @@
-//! Clients that read and write through all schedulers at once, and write down what they were told.
+//! Clients that read and write concurrently through all schedulers, and record a history for
+//! linearizability checking.
 //!
-//! What they write are endpoints: made by name, with a default memory size that no two writes share,
-//! so that whose write a read saw is never in doubt. A write that nobody answered is asked for again
-//! elsewhere, under the same idempotency key.
+//! Each register is an endpoint, identified by name, and its value is the default memory size.
+//! Every write uses a unique value, so a read always identifies the write that it saw. An
+//! unanswered write is retried on another scheduler with the same idempotency key.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -18,20 +19,21 @@ use crate::islands::Door;
 use crate::schedulers::{API, READY, Schedulers};
 use crate::wait;
 
-/// Names of endpoints, and the default memory size of each, in bytes.
+/// A history whose keys are endpoint names and whose values are default memory sizes in bytes.
 pub type Told = History<String, u64>;
 
 /// After this timeout, a client tries another server.
 const WAIT_TIMEOUT: Duration = Duration::from_millis(500);
-/// And gives up after this.
+/// After this timeout, a client stops retrying a write.
 const GIVE_UP: Duration = Duration::from_secs(15);
-/// Rounds of a client with one scheduler that answers.
+/// Number of rounds for which a client stays with one responsive scheduler.
 const STAY: u64 = 16;
-/// Names that are written over and over, and for how long before there are new ones.
+/// Number of endpoint names that the clients contend for. The names are replaced after
+/// `NAME_LIFETIME`.
 const NAMES: u64 = 4;
 const NAMES_LAST: Duration = Duration::from_secs(10);
 
-/// Clients at work.
+/// The running load clients.
 pub struct Load {
     common: Arc<Common>,
     clients: Vec<JoinHandle<Told>>,
@@ -42,7 +44,7 @@ struct Common {
     stop: AtomicBool,
     /// The next value to write.
     value: AtomicU64,
-    /// When writes that were accepted were asked for, and answered.
+    /// The invocation and response times of each accepted write.
     accepted: Mutex<Vec<(u64, u64)>>,
 }
 
@@ -73,7 +75,7 @@ impl Load {
         self.common.now()
     }
 
-    /// How long after `instant` a write was accepted that was not asked for before.
+    /// The time from `instant` until the first accepted write that was invoked after `instant`.
     pub fn accepted_after(&self, instant: u64) -> Result<Duration, String> {
         let accepted = self.common.accepted.lock().expect("no client panics under this lock");
         let later = accepted.iter().filter(|(called, _)| *called >= instant);
@@ -95,7 +97,7 @@ impl Load {
         self.common.accepted.lock().expect("no client panics under this lock").len()
     }
 
-    /// Ends it, and reads back through every scheduler what there is.
+    /// Stops the clients, then reads the final values through every scheduler. Returns the history.
     pub fn stop(self, schedulers: &Schedulers) -> Told {
         self.common.stop.store(true, Ordering::Relaxed);
         let mut told = Told::default();
@@ -113,7 +115,7 @@ impl Load {
     }
 }
 
-/// Asks one scheduler after the other, from inside its namespace.
+/// An API client that rotates through the schedulers, and calls each from inside its namespace.
 pub struct Caller {
     doors: Vec<Door>,
     apis: Vec<berth_client::Client>,
@@ -130,7 +132,7 @@ impl Caller {
         Caller { doors, apis, runtime: runtime.expect("a runtime for one thread"), at }
     }
 
-    /// `None`: no answer in time.
+    /// Calls the current scheduler. Returns `None` on timeout.
     pub fn ask<T, F: Future<Output = Result<T, ClientError>>>(
         &self,
         call: impl FnOnce(berth_client::Client) -> F,
@@ -140,12 +142,12 @@ impl Caller {
         self.doors[self.at].within(|| self.runtime.block_on(answer)).ok()
     }
 
-    /// The next question goes to another scheduler.
+    /// Switches to the next scheduler.
     pub fn turn_away(&mut self) {
         self.at = (self.at + 1) % self.doors.len();
     }
 
-    /// The scheduler that leads, once all say the same.
+    /// Returns the leader's index if all schedulers agree on the term and the leader.
     pub fn leader(&mut self) -> Result<usize, String> {
         let mut said = Vec::new();
         for _ in 0..self.doors.len() {
@@ -171,12 +173,12 @@ struct Client {
     told: Told,
 }
 
-/// What became of a write.
+/// The result of a write, after all retries.
 enum Outcome {
     Accepted,
-    /// The first answer was this refusal.
+    /// The write was definitely rejected, with this error code.
     Refused(String),
-    /// Every answer said that nothing was done.
+    /// Every attempt failed in a way that guarantees that the write was not applied.
     Undone,
     Unknown,
 }
@@ -212,7 +214,7 @@ impl Client {
         self.common.value.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// `None`: there was no answer. Else the endpoint, if there is one.
+    /// Returns `None` if the read failed, and `Some(None)` if the endpoint does not exist.
     fn read(&mut self, name: &str) -> Option<Option<EndpointView>> {
         let called = self.common.now();
         let answer = self.caller.ask(|api| async move { api.endpoint(name).await })?;
@@ -246,7 +248,7 @@ impl Client {
         self.put(name, value, RegisterAction::Write(value), WriteOptions::default(), |_| None);
     }
 
-    /// Only if it is still what was found.
+    /// A compare-and-swap: writes only if the endpoint is unchanged since it was read as `found`.
     fn replace(&mut self, name: String, found: EndpointView) {
         let (from, to) = (found.default_memory_bytes, self.value());
         let options =
@@ -276,7 +278,8 @@ impl Client {
         });
     }
 
-    /// Asks for a change until its fate is known; `refused` says what a refusal tells of the value.
+    /// Retries a write until its outcome is known, and records it. `refused` maps an error code to
+    /// the observation that the code implies.
     fn change<F: Future<Output = Result<EndpointView, ClientError>>>(
         &mut self,
         name: String,
@@ -329,13 +332,13 @@ impl Client {
         if in_doubt { Outcome::Unknown } else { Outcome::Undone }
     }
 
-    /// Every endpoint of which something was told, as the scheduler whose turn it is knows it.
+    /// Reads every endpoint in the history from the current scheduler, and records the reads.
     fn read_all(&mut self, told: &mut Told) {
         let called = self.common.now();
         let mut found = std::collections::BTreeMap::new();
         let mut query = ListQuery { limit: Some(1000), ..ListQuery::default() };
         loop {
-            // One that knows its leader may still be catching up.
+            // A scheduler that knows its leader may still be catching up.
             let page = wait::until(READY, "a healthy scheduler answers", || {
                 let asked = query.clone();
                 let answer = self.caller.ask(|api| async move { api.endpoints(&asked).await });
@@ -360,7 +363,7 @@ fn code(error: &ClientError) -> Option<&str> {
     error.problem().map(|problem| problem.code.as_str())
 }
 
-/// There was no connection to send anything on.
+/// Whether the connection failed, so that the request was never sent.
 fn never_sent(error: &ClientError) -> bool {
     matches!(error, ClientError::Unreachable { source, .. } if source.is_connect())
 }

@@ -1,5 +1,5 @@
-//! An NFS server of the test's own, where the guests of a cell reach it: Debian's `nfs-ganesha`, which needs
-//! nothing of the machine's kernel.
+//! A private NFS server that a cell's guests can reach. It is Debian's `nfs-ganesha`, which needs
+//! no kernel support.
 
 use std::fs::{self, File};
 use std::path::PathBuf;
@@ -43,7 +43,8 @@ impl NfsServer {
             packages.iter().flat_map(|package| libraries.map(|name| package.join(name)));
         let program = packages[0].join("usr/bin/ganesha.nfsd");
         let modules = packages[1].join("usr/lib/x86_64-linux-gnu/ganesha");
-        // It would wait for services that only older versions of NFS need.
+        // Enable only NFSv4, or the server would wait for services that only older NFS versions
+        // need.
         let config = format!(
             "NFS_CORE_PARAM {{ Protocols = 4; Bind_addr = {address}; Plugins_Dir = {modules:?};\n\
              Enable_UDP = false; Enable_NLM = false; Enable_RQUOTA = false; }}\n\
@@ -71,12 +72,12 @@ impl NfsServer {
         server
     }
 
-    /// What guests find below `url`.
+    /// The local directory that is exported at `url`.
     pub fn files(&self) -> PathBuf {
         self.directory.path().join("files")
     }
 
-    /// It answers nobody until it goes on.
+    /// Freezes the server with SIGSTOP until `resume` is called.
     pub fn pause(&self) {
         self.signal(Signal::STOP);
     }

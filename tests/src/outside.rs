@@ -1,5 +1,5 @@
-//! A machine beside the hosts of a cell that is none of them: a network namespace on their bridge. It is the
-//! outside to guests, who do not reach the hosts themselves.
+//! An external machine for tests: a network namespace on the hosts' bridge that is not part of the
+//! cell. Guests cannot reach the hosts, so tests use this machine as the outside world.
 
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, TcpListener};
@@ -13,22 +13,22 @@ use crate::docker::Docker;
 use crate::islands::{Door, ip};
 use crate::shell;
 
-/// Last part of its address. No host has it.
+/// The last octet of the external machine's address. No host uses it.
 const LAST: u8 = 250;
 
-/// Removed when dropped; the processes inside must be gone by then.
+/// The external machine, removed on drop. The processes inside must have exited by then.
 pub struct Outside {
     pub address: Ipv4Addr,
     namespace: String,
-    /// The bridge's end of the pair of links.
+    /// The bridge-side end of the veth pair.
     link: String,
 }
 
 impl Outside {
-    /// Makes it in place of what a killed test has left behind. Only root may.
+    /// Creates the namespace, replacing any that a killed test left behind. Requires root.
     ///
     /// # Panics
-    /// If the hosts of `cell` have no network of their own.
+    /// If the hosts of `cell` do not have their own network namespaces.
     pub fn make(cell: &Cell) -> Outside {
         let description = cell.description();
         assert_eq!(description["isolation"], "namespaces", "hosts are on the machine's loopback");
@@ -49,7 +49,8 @@ impl Outside {
         ip(&["-n", namespace, "addr", "add", &address, "dev", "eth0"]);
         ip(&["-n", namespace, "link", "set", "lo", "up"]);
         ip(&["-n", namespace, "link", "set", "eth0", "up"]);
-        // To a guest, the addresses of other networks are external. Probes of them must stay on this machine.
+        // A guest treats the addresses of other networks as external. Make them unreachable, so
+        // that probes never leave the test machine.
         for host in description["hosts"].as_array().expect("a list of hosts") {
             let namespace = host["namespace"].as_str().expect("hosts have namespaces");
             ip(&["-n", namespace, "route", "replace", "unreachable", "172.16.0.0/12"]);
@@ -57,19 +58,20 @@ impl Outside {
         outside
     }
 
-    /// A command that runs there.
+    /// A command that runs on the external machine.
     pub fn command(&self, program: impl AsRef<Path>) -> Command {
         let mut command = Command::new("ip");
         command.args(["netns", "exec", &self.namespace]).arg(program.as_ref());
         command
     }
 
-    /// Runs `work` there. Sockets stay where they were made.
+    /// Runs `work` in the external machine's namespace. Sockets stay in the namespace in which they
+    /// were created.
     pub fn within<T>(&self, work: impl FnOnce() -> T) -> T {
         Door::to(&self.namespace).within(work)
     }
 
-    /// `ip` there; `eth0` is the link that it shares with the hosts.
+    /// Runs `ip` on the external machine. `eth0` is the link that it shares with the hosts.
     pub fn ip(&self, words: &[&str]) {
         ip(&[&["-n", &self.namespace], words].concat());
     }
@@ -81,7 +83,7 @@ impl Outside {
         let listener = self.within(bind).expect("nobody else listens there");
         std::thread::spawn(move || {
             for stream in listener.incoming() {
-                // Who has left needs no answer.
+                // Ignore errors from clients that have disconnected.
                 let _ = stream.and_then(|mut stream| {
                     let mut said = String::new();
                     stream.read_to_string(&mut said)?;
@@ -94,7 +96,7 @@ impl Outside {
         });
     }
 
-    /// Answers at `address`, too, when hosts of `cell` go there.
+    /// Adds `address` to the external machine, and routes it there from all hosts of `cell`.
     pub fn pass_for(&self, cell: &Cell, address: &str) {
         self.ip(&["addr", "add", &format!("{address}/32"), "dev", "lo"]);
         let via = self.address.to_string();
@@ -105,7 +107,8 @@ impl Outside {
     }
 
     fn remove(&self) {
-        // Goes with its namespace, but only once nobody holds that any more.
+        // Delete the veth explicitly, because it lingers for as long as anything holds its
+        // namespace open.
         if Path::new("/sys/class/net").join(&self.link).exists() {
             ip(&["link", "del", &self.link]);
         }
@@ -121,8 +124,8 @@ impl Drop for Outside {
     }
 }
 
-/// `address:port` of all that the processes of `cell` serve beyond loopback, and of SSH at each host: where no
-/// guest may come.
+/// The `address:port` pairs that no guest may reach: all non-loopback listeners of the cell's
+/// processes, and SSH on each host.
 pub fn own_doors(cell: &Cell) -> Vec<String> {
     let description = cell.description();
     let text = |value: &Value| value.as_str().expect("text in cell.json").to_owned();
@@ -132,7 +135,7 @@ pub fn own_doors(cell: &Cell) -> Vec<String> {
         doors.extend(addresses.values().map(text).filter(|at| !at.starts_with("127.")));
     }
     let hosts = description["hosts"].as_array().expect("a list of hosts");
-    // Two of each host, and at least one of a scheduler.
+    // Expect two listeners per host, and at least one of a scheduler.
     assert!(
         doors.len() > 2 * hosts.len(),
         "nodes and schedulers listen beyond loopback: {doors:?}"
@@ -143,7 +146,7 @@ pub fn own_doors(cell: &Cell) -> Vec<String> {
     doors
 }
 
-/// Those of `doors` that take a connection of the container, in their order.
+/// Returns the addresses that the container can connect to, in their original order.
 pub fn doors_that_answer(docker: &Docker, container: &str, doors: &[String]) -> Vec<String> {
     let script = "for at; do \
                   nc -w 5 ${at%:*} ${at#*:} </dev/null >/dev/null 2>&1 && echo $at & done; wait";

@@ -8,11 +8,11 @@ use serde_json::Value;
 use crate::cell::Cell;
 use crate::{command_line, from_environment};
 
-/// Stopped when it is dropped.
+/// The server is killed on drop.
 pub struct Prometheus {
     child: Child,
     address: String,
-    /// Has `prometheus.yml`, the rules and the monitor certificate.
+    /// Contains `prometheus.yml`, the rules and the monitor certificate.
     pub directory: PathBuf,
 }
 
@@ -36,7 +36,7 @@ impl Prometheus {
         Prometheus { child, address, directory }
     }
 
-    /// The `data` of a path below `/api/v1`.
+    /// Requests a path below `/api/v1` and returns the `data` member of the response.
     pub fn get(&self, path: &str, parameter: &str) -> Result<Value, String> {
         let output = Command::new("curl")
             .args(["--silent", "--show-error", "--max-time", "5", "--get"])
@@ -53,7 +53,7 @@ impl Prometheus {
         }
     }
 
-    /// The series of an instant query. No series is an error.
+    /// Returns the series of an instant query. An empty result is an error.
     pub fn query(&self, expression: &str) -> Result<Vec<Value>, String> {
         let data = self.get("query", &format!("query={expression}"))?;
         let series = data["result"].as_array().filter(|series| !series.is_empty());

@@ -1,5 +1,5 @@
-//! Redis in a container, with what it has acknowledged on a volume; and clients that count in it, and so notice
-//! what is lost or done twice.
+//! Redis in a container, which syncs every acknowledged write to a volume, and clients that
+//! increment a counter to detect lost or duplicated writes.
 
 use std::io::{self, BufRead as _, BufReader, Write as _};
 use std::net::{SocketAddr, TcpStream};
@@ -9,13 +9,14 @@ use std::time::{Duration, Instant};
 use crate::cell::Cell;
 use crate::wait;
 
-/// Says `tick 0`, `tick 1` and so on for as long as it is executed, says again what comes in, and nothing else.
+/// Runs Redis. The only output is `tick 0`, `tick 1` and so on while the VM runs, and an echo of
+/// standard input.
 const SCRIPT: &str = "exec 3<&0; cat <&3 & \
                       (n=0; while :; do echo tick $n; n=$((n+1)); sleep 0.2; done) & \
                       exec redis-server --protected-mode no --dir /data --logfile /dev/null \
                       --save '' --appendonly yes --appendfsync always";
 
-/// Makes it, with `port` published and an input that is open; answers its id.
+/// Creates the Redis container with `port` published and stdin open. Returns its id.
 pub fn create(cell: &Cell, name: &str, port: u16) -> String {
     let docker = cell.docker(1);
     docker.ok(&["load", "-i", Cell::image_archive("redis").to_str().expect("a text path")]);
@@ -25,32 +26,33 @@ pub fn create(cell: &Cell, name: &str, port: u16) -> String {
     docker.ok(&[&create[..], &["redis", "sh", "-c", SCRIPT]].concat())
 }
 
-/// What one client has seen.
+/// The statistics of one client.
 #[derive(Clone, Debug, Default)]
 pub struct Tally {
     pub answers: u64,
-    /// The latest of them: as many, unless some were lost on their way.
+    /// The latest counter value. It equals `answers` unless responses were lost.
     pub count: u64,
-    /// Those on which an answer came.
+    /// The number of connections that delivered at least one response.
     pub connections: u32,
-    /// Between two answers.
+    /// The longest interval between two responses.
     pub longest_wait: Duration,
-    /// Answers that were no higher than the one before, each with that.
+    /// Each counter value that did not increase, paired with the previous value.
     pub setbacks: Vec<(u64, u64)>,
     answered: Option<Instant>,
 }
 
-/// Counts one key up until it is dropped.
+/// A client that increments one key until it is dropped.
 pub struct Counter(Arc<Mutex<Tally>>);
 
 impl Counter {
-    /// Goes on at the next of `doors` when a connection breaks, or is silent for `patience`.
+    /// Starts the client. It moves to the next of `addresses` when a connection breaks or is silent
+    /// for `timeout`.
     pub fn start(key: &str, doors: Vec<SocketAddr>, patience: Duration) -> Counter {
         let counter = Counter(Arc::default());
         let (tally, request) = (counter.0.clone(), format!("INCR {key}\r\n"));
         std::thread::spawn(move || {
             for door in doors.iter().cycle().take_while(|_| is_wanted(&tally)) {
-                // Whatever ends a connection shows in the tally.
+                // Ignore the error, because the tally counts reconnections.
                 let _broken = count(door, &request, patience, &tally);
                 wait::pause();
             }
@@ -62,10 +64,10 @@ impl Counter {
         locked(&self.0).clone()
     }
 
-    /// Waits for some more answers.
+    /// Waits for five more responses.
     ///
     /// # Panics
-    /// If they do not come, or a count that had been told was lost.
+    /// On timeout, or if an acknowledged increment was lost.
     pub fn await_more(&self) {
         let before = self.tally().answers;
         let tally = wait::until(Duration::from_secs(120), "redis answers", || {

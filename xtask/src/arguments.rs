@@ -79,21 +79,21 @@ pub enum Command {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct TestOptions {
     pub length: Length,
-    /// Parts of the long run; none means all.
+    /// The parts of the long run to execute. Empty means all parts.
     pub parts: Vec<String>,
-    /// Substrings of test names; none means all.
+    /// Substrings of the test names to run. Empty means all tests.
     pub filters: Vec<String>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Length {
-    /// No guests.
+    /// Only the tests that start no guests.
     Quick,
     #[default]
     Ordinary,
     /// Every test.
     Full,
-    /// One share of what `Full` adds, counted from 1.
+    /// One shard of the tests that `Full` adds to `Ordinary`, numbered from 1.
     Share(usize),
     /// Every test, with higher counts and durations.
     Long,
@@ -147,7 +147,8 @@ impl Command {
 
 const NO_INSTALL: &str = "--no-install";
 
-/// `--no-install` is ours when it comes first; all else is for the program behind.
+/// Strips a leading `--no-install`. Returns whether to install, and the arguments to pass on to the
+/// child program.
 fn passed_on(mut rest: Vec<OsString>) -> (bool, Vec<OsString>) {
     let install = rest.first().is_none_or(|first| first != NO_INSTALL);
     if !install {
@@ -203,7 +204,7 @@ fn share(argument: Option<&str>) -> Result<usize> {
         .with_context(|| format!("--share needs a number from 1 to {}, or `commit`", SHARES.len()))
 }
 
-/// Which of `known` are among the arguments; anything else is an error.
+/// Returns, for each flag in `known`, whether it was given. Any other argument is an error.
 fn flags(rest: Vec<OsString>, known: &[&str]) -> Result<Vec<bool>> {
     let mut on = vec![false; known.len()];
     for argument in rest {

@@ -1,4 +1,4 @@
-//! The guest assets of this checkout: its agent, and the kernel from the cache.
+//! Prepares the guest assets: the agent built from this checkout, and the kernel from the cache.
 
 use std::fs;
 use std::path::PathBuf;

@@ -1,5 +1,6 @@
-//! `cargo xtask bench`: prepares the release build, its peers and the images for `tests/bench`,
-//! which measures them. Docker Engine is only unpacked, because its package would start a service.
+//! `cargo xtask bench`: prepares the release build, the systems that it is compared with, and the
+//! images. `tests/bench` does the measuring. Docker Engine is only unpacked, because installing its
+//! package would start a service.
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt as _;
@@ -20,7 +21,7 @@ pub fn run(install: bool, arguments: Vec<OsString>) -> Result<()> {
     let (workspace, cache, apt) = (Workspace::find()?, Cache::open()?, Apt::new(install));
     let script = workspace.root.join("tests/bench/main.py");
     let mut steps = Steps::new();
-    // Without inputs, the script prints its help or the selected parts.
+    // Without `--inputs`, the script only prints its help or the selected parts.
     let checked = capture(command("python3").arg("-B").arg(&script).args(&arguments))?;
     let Some(parts) = checked.strip_prefix("parts:") else {
         println!("{checked}");

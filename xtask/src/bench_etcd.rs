@@ -1,6 +1,8 @@
-//! `cargo xtask bench-etcd`: the writes of a cell beside those of etcd, on this machine and disk.
+//! `cargo xtask bench-etcd`: compares the write performance of a cell with etcd's, on the same host
+//! and disk.
 //!
-//! etcd comes from Debian and is only unpacked: its package would start a service.
+//! etcd comes from Debian and is only unpacked, because installing its package would start a
+//! service.
 
 use std::ffi::OsString;
 

@@ -12,8 +12,8 @@ use serde_json::Value;
 use crate::process::{self, capture, succeed};
 use crate::steps::say;
 
-/// The target of the guest agent and of fuzzing. Naming it keeps their flags away from build scripts
-/// and procedural macros.
+/// The target triple for the guest agent and for fuzzing. An explicit `--target` keeps their
+/// `RUSTFLAGS` from applying to build scripts and procedural macros.
 pub const HOST_TARGET: &str = "x86_64-unknown-linux-gnu";
 const GUEST_FLAGS: &str = "-C target-feature=+crt-static -C relocation-model=static";
 
@@ -22,7 +22,7 @@ const GUEST_FLAGS: &str = "-C target-feature=+crt-static -C relocation-model=sta
 const DEV_FEATURES: &str = "tokio/test-util,serde_json/unbounded_depth,berth-wire/planted,\
     berth-node/testing,berth-scheduler/testing";
 
-/// What a first run of the tests writes, and one that builds on it.
+/// Disk space in GiB that a test run needs: from scratch, and with an existing build.
 const FRESH_GIB: u64 = 12;
 const BUILT_GIB: u64 = 6;
 
@@ -33,9 +33,9 @@ pub struct Workspace {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Profile {
-    /// As [`Profile::Dev`], without the benchmarks and simulators.
+    /// Like [`Profile::Dev`], but without the benchmarks and simulators.
     Minimal,
-    /// What the tests run: partly optimised, with the system's allocator.
+    /// The profile for tests: partly optimised, with the system allocator.
     Dev,
     /// Fully optimised, for packages and benchmarks.
     Release,
@@ -83,21 +83,21 @@ impl Workspace {
         Ok(())
     }
 
-    /// Builds the static agent and returns the file.
+    /// Builds the statically linked guest agent and returns its path.
     pub fn build_guest(&self) -> Result<PathBuf> {
         let theirs = env::var("RUSTFLAGS").unwrap_or_default();
         let mut cargo = self.cargo(["build", "--profile", "guest", "--target", HOST_TARGET]);
-        // Quiet, because it runs beside the main build.
+        // Quiet, because this build runs in parallel with the main build.
         cargo.args(["--package", "berth-guest", "--quiet"]);
         cargo.env("RUSTFLAGS", format!("{theirs} {GUEST_FLAGS}").trim_start());
         succeed(cargo.env_remove("CARGO_ENCODED_RUSTFLAGS"))?;
         Ok(self.target.join(HOST_TARGET).join("guest/berth-guest"))
     }
 
-    /// Builds the binary and returns the file.
+    /// Builds the `berth` binary and returns its path.
     pub fn build_berth(&self, profile: Profile) -> Result<PathBuf> {
         match profile {
-            // Else its build script would build the agent once more.
+            // Pass the agent in, or berth's build script would build it a second time.
             Profile::Release => self.build_berth_with_agent(profile),
             Profile::Minimal | Profile::Dev => {
                 self.finish_berth(self.cargo(["build", "--package=berth"]), profile)
@@ -105,7 +105,7 @@ impl Workspace {
         }
     }
 
-    /// As [`Workspace::build_berth`], with the guest agent in it whatever the profile.
+    /// Like [`Workspace::build_berth`], but embeds the guest agent in every profile.
     pub fn build_berth_with_agent(&self, profile: Profile) -> Result<PathBuf> {
         let mut cargo = self.cargo(["build", "--package=berth"]);
         cargo.env("BERTH_AGENT", self.build_guest()?);
@@ -118,14 +118,15 @@ impl Workspace {
         Ok(self.target.join(folder).join("berth"))
     }
 
-    /// Builds the binary, the tests, and the one example that a test runs; returns the binary.
+    /// Builds the binary, the tests and the `serve` example, which a test runs. Returns the
+    /// binary's path.
     pub fn build_tests(&self) -> Result<PathBuf> {
         let targets = ["--workspace", "--bin=berth", "--tests", "--example=serve"];
         succeed(self.dev(&["build"]).args(targets))?;
         Ok(self.target.join("debug/berth"))
     }
 
-    /// Builds an example of any crate and returns the file.
+    /// Builds an example from any crate of the workspace and returns its path.
     pub fn build_example(&self, name: &str) -> Result<PathBuf> {
         succeed(self.dev(&["build"]).args(["--workspace", "--example", name]))?;
         Ok(self.target.join("debug/examples").join(name))
@@ -137,8 +138,8 @@ impl Workspace {
         succeed(cargo.args(["--example=seeds", "--", "1", &count.to_string()]))
     }
 
-    /// Holds the agent to its promises in guests of its own; see `guest/examples/real_guest`.
-    /// `busybox` is the unpacked package. Consoles and logs stay until the next time.
+    /// Tests the guest agent in real VMs; see `guest/examples/real_guest`. `busybox` is the
+    /// unpacked package. Console output and logs are kept until the next run.
     pub fn run_guest_cases(
         &self,
         busybox: &Path,
@@ -176,7 +177,8 @@ impl Workspace {
         cargo
     }
 
-    /// Standard output of ours is for answers alone, so Cargo's goes elsewhere.
+    /// Returns a Cargo command whose stdout is redirected to stderr, because xtask's stdout is
+    /// reserved for results.
     pub fn cargo<I: IntoIterator<Item: AsRef<std::ffi::OsStr>>>(&self, arguments: I) -> Command {
         let mut cargo = process::command(program());
         cargo.args(arguments).current_dir(&self.root).stdout(Stdio::from(std::io::stderr()));
@@ -184,8 +186,8 @@ impl Workspace {
     }
 }
 
-/// Builds the binary of another checkout, as it is locked there; returns the file. To save time, it is
-/// unoptimised and has no guest agent.
+/// Builds the binary of another checkout with that checkout's lock file, and returns its path. To
+/// save time, the binary is unoptimised and has no guest agent.
 pub fn build_elsewhere(source: &Path, target: &Path) -> Result<PathBuf> {
     let mut cargo = process::command(program());
     cargo.args(["build", "--locked", "--package=berth", "--no-default-features", "--target-dir"]);

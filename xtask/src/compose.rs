@@ -12,10 +12,10 @@ use crate::process::{command, succeed};
 use crate::steps::say;
 
 const SUITE: &str = "trixie";
-/// As the archive of the packages names it.
+/// The plugin directory's path inside the tar archive of the packages.
 const PLUGINS: &str = "./usr/libexec/docker/cli-plugins";
 
-/// Compose's file. buildx is beside it.
+/// Returns the path of the Compose plugin. The buildx plugin is in the same directory.
 pub fn prepare(cache: &Cache) -> Result<PathBuf> {
     let entry = Path::new("cli-plugins").join(SUITE);
     let there = cache.path(&entry);

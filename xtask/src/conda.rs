@@ -10,7 +10,8 @@ use crate::cache::Cache;
 use crate::process::{command, find, succeed};
 use crate::steps::say;
 
-/// The file of the program `name`. The rest of its package is not kept.
+/// Returns the path of the program `name`, and fetches it on first use. The rest of the package is
+/// discarded.
 pub fn program(cache: &Cache, package: &str, version: &str, name: &str) -> Result<PathBuf> {
     let entry = Path::new(package).join(version);
     if !cache.path(&entry).is_dir() {

@@ -16,8 +16,9 @@ use crate::process::{capture, command};
 use crate::steps::say;
 use crate::tools;
 
-/// What `cargo bolero` passes for libFuzzer without a sanitizer. All of it works on stable Rust.
-/// The last flag lets programs without the harness link. They lack libFuzzer, and are never run.
+/// The flags that `cargo bolero` passes for libFuzzer without a sanitizer. They all work on stable
+/// Rust. The last flag lets test programs without the harness link; those programs lack libFuzzer
+/// and are never run.
 const FLAGS: &str = "--cfg fuzzing --cfg fuzzing_libfuzzer -Cpasses=sancov-module \
     -Cllvm-args=-sanitizer-coverage-inline-8bit-counters -Cllvm-args=-sanitizer-coverage-level=4 \
     -Cllvm-args=-sanitizer-coverage-pc-table -Cllvm-args=-sanitizer-coverage-trace-compares \
@@ -25,7 +26,7 @@ const FLAGS: &str = "--cfg fuzzing --cfg fuzzing_libfuzzer -Cpasses=sancov-modul
 /// Large packages without fuzz tests.
 const NO_PARSERS: [&str; 6] =
     ["berth", "berth-cli-base", "berth-local-cell", "berth-simulate", "berth-tests", "xtask"];
-/// Seconds for each parser, unless `BERTH_FUZZ` says otherwise.
+/// Default fuzzing time per parser, in seconds. `BERTH_FUZZ` overrides it.
 const SECONDS: &str = "30";
 
 /// A test program, and the directory that Cargo would run it in.
@@ -35,7 +36,7 @@ struct Program {
     package: PathBuf,
 }
 
-/// Fuzzes the parsers of these packages, or of all.
+/// Fuzzes the parsers of `packages`, or of all packages if the list is empty.
 pub fn run(workspace: &Workspace, install: bool, packages: &[String]) -> Result<()> {
     Apt::new(install).ensure(&tools::to_fuzz())?;
     let (mut parsers, mut failures) = (0, Vec::new());
@@ -57,7 +58,7 @@ pub fn run(workspace: &Workspace, install: bool, packages: &[String]) -> Result<
                 if !passed {
                     failures.push(directory.join("log").display().to_string());
                 }
-                // Without a dictionary, the test has no parser of this number.
+                // A missing dictionary means that the test has no parser with this index.
                 if !directory.join("dictionary").exists() {
                     if passed {
                         fs::remove_dir_all(&directory)?;

@@ -1,8 +1,9 @@
-//! `cargo xtask lab`: installs the package on a Debian 13 VM and runs `tests/lab/scenario.sh` there.
+//! `cargo xtask lab`: installs the package on a Debian 13 VM and runs `tests/lab/scenario.sh`
+//! there.
 //!
-//! TCG emulates AMD's virtualisation extensions, so the lab host has KVM on any machine. It has no network card.
-//! The scenario reboots it and has its watchdog reset it, so it is booted until the scenario leaves a status.
-//! The lab shows that things work, never how fast.
+//! TCG emulates AMD's virtualisation extensions, so the lab host has KVM on any hardware. The lab
+//! host has no network card. The scenario reboots it and triggers its watchdog, so it is booted
+//! repeatedly until the scenario writes a status file. The lab tests correctness, not performance.
 
 use std::fs;
 use std::io::Read as _;
@@ -67,7 +68,8 @@ pub fn run(install: bool, dev: bool) -> Result<()> {
     )
 }
 
-/// Until the lab host powers off or resets. The scenario's output is on its second serial port.
+/// Runs the lab host until it powers off or resets. The scenario's output is on its second serial
+/// port.
 fn boot(image: &Path, work: &Path) -> Result<()> {
     let machine = "-nodefaults -no-reboot -display none -nic none -machine q35,sata=off,smbus=off \
         -accel tcg,tb-size=1024 -cpu EPYC,+svm,+npt -smp 1 -m 4096 \
@@ -86,7 +88,7 @@ fn boot(image: &Path, work: &Path) -> Result<()> {
         "root=/dev/vda rootfstype=ext4 rw console=ttyS0 mitigations=off panic=-1 cryptomgr.notests",
     );
     let mut child = qemu.current_dir(work).stdin(Stdio::null()).stderr(Stdio::piped()).spawn()?;
-    // It warns of each CPU feature that TCG lacks.
+    // Show stderr only on failure, because QEMU warns about every CPU feature that TCG lacks.
     let mut errors = String::new();
     child.stderr.take().context("no pipe")?.read_to_string(&mut errors)?;
     let status = child.wait()?;

@@ -10,10 +10,11 @@ use crate::process::{find, succeed};
 use crate::steps::say;
 
 const PROGRAM: &str = "cargo-nextest";
-/// It builds with the oldest Rust that berth supports.
+/// This version builds with the oldest Rust that berth supports.
 const VERSION: &str = "0.9.114";
 
-/// The machine's own program, or else one that is built into the cache the first time.
+/// Returns the installed cargo-nextest if there is one. Otherwise builds it into the cache on first
+/// use.
 pub fn prepare(workspace: &Workspace, cache: &Cache) -> Result<PathBuf> {
     if let Some(installed) = find(PROGRAM) {
         return Ok(installed);

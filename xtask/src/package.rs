@@ -1,6 +1,8 @@
-//! `cargo xtask package`: the Debian package, built by dpkg-deb, and a tarball of the same files for `/usr/local`.
+//! `cargo xtask package`: builds the Debian package with dpkg-deb, and a tarball of the same files
+//! for `/usr/local`.
 //!
-//! The tarball has no systemd units: `berth init` and `berth join` write them where no package brought them.
+//! The tarball has no systemd units. `berth init` and `berth join` write the units if no package
+//! installed them.
 
 mod licences;
 
@@ -68,7 +70,8 @@ pub fn build(install: bool, dev: bool) -> Result<[PathBuf; 2]> {
     })
 }
 
-/// Rises with each commit, so that apt takes a later build for an upgrade.
+/// Returns a version that increases with each commit, so that apt treats a later build as an
+/// upgrade.
 fn version(source: &Path) -> String {
     let mut git = command("git");
     git.args(["log", "-1", "--format=+git%cd.%h", "--date=format-local:%Y%m%d%H%M%S"]);
@@ -96,7 +99,8 @@ fn stage(source: &Path, berth: &Path, assets: &Path, prefix: &Path) -> Result<()
 
 /// `sources` are the source packages that the package embeds.
 fn stage_debian(source: &Path, root: &Path, version: &str, sources: &str) -> Result<()> {
-    // Earlier packages had the assets there, and a configuration may name that path.
+    // Compatibility symlink: older packages installed the assets here, and a configuration may
+    // still use this path.
     fs::create_dir_all(root.join("usr/share/berth"))?;
     std::os::unix::fs::symlink("../../lib/berth/assets", root.join("usr/share/berth/assets"))?;
     let (changelog, date) =
@@ -111,7 +115,7 @@ fn stage_debian(source: &Path, root: &Path, version: &str, sources: &str) -> Res
     for script in ["postinst", "prerm", "postrm"] {
         fs::set_permissions(debian.join(script), fs::Permissions::from_mode(0o755))?;
     }
-    // `glibc 2.36`
+    // The output has the form `glibc 2.36`.
     let libc = capture(command("getconf").arg("GNU_LIBC_VERSION"))?;
     let size = capture(command("du").arg("-sk").arg(root))?;
     let control = fs::read_to_string(debian.join("control"))?
@@ -123,7 +127,7 @@ fn stage_debian(source: &Path, root: &Path, version: &str, sources: &str) -> Res
     write(&debian.join("control"), &control)
 }
 
-/// A file or a directory.
+/// Copies a file or a directory, and creates the destination's parent directories.
 fn copy(from: &Path, to: &Path) -> Result<()> {
     fs::create_dir_all(to.parent().unwrap_or(to))?;
     succeed(command("cp").arg("-rT").arg(from).arg(to))

@@ -10,7 +10,8 @@ use crate::cache::Cache;
 use crate::process::{command, find, succeed};
 use crate::steps::say;
 
-/// A package on PyPI and its program. Another version finds other things, so it is raised on purpose.
+/// A PyPI package and its program. The version is pinned, because another version would report
+/// different findings.
 pub struct Program {
     name: &'static str,
     version: &'static str,
@@ -24,7 +25,8 @@ pub const RUFF: Program = Program { name: "ruff", version: "0.17.8" };
 pub const MYPY: Program = Program { name: "mypy", version: "2.5.0" };
 
 impl Program {
-    /// The file to run: the machine's own, else one that is fetched the first time.
+    /// Returns the program's path: the installed program if there is one, or else a copy that is
+    /// fetched on first use.
     pub fn prepare(&self, cache: &Cache) -> Result<PathBuf> {
         let Program { name, version } = self;
         if let Some(there) = find(name) {
@@ -34,7 +36,8 @@ impl Program {
         let program = environment.join("bin").join(name);
         if !program.is_file() {
             say(&format!("fetching {name} {version} (into the cache, not installed)"));
-            // Not published under another name: such an environment holds its own path.
+            // Install in place, without an atomic rename, because a virtual environment embeds its
+            // own path.
             self.install(&environment).with_context(|| {
                 format!(
                     "cannot create {}; check that the Python package index is reachable",
@@ -45,7 +48,7 @@ impl Program {
         Ok(program)
     }
 
-    /// Made anew whatever an interrupted run left there.
+    /// Creates the environment from scratch, discarding anything that an interrupted run left.
     fn install(&self, environment: &Path) -> Result<()> {
         let mut make = command("virtualenv");
         make.args(["--quiet", "--clear"]).arg(environment).stdout(Stdio::from(std::io::stderr()));

@@ -1,7 +1,7 @@
 //! The binary of the previous release, from which a test upgrades a running cell.
 //!
-//! It is built from the history of this repository: its sources go to the cache, are built there with a
-//! target directory of their own, and the binary alone stays. That takes minutes, once for each
+//! It is built from this repository's history. The sources are exported to the cache and built
+//! there in a separate target directory, and only the binary is kept. That takes minutes, once per
 //! release.
 
 use std::ffi::OsString;
@@ -14,14 +14,14 @@ use crate::cache::Cache;
 use crate::cargo;
 use crate::process::{self, succeed};
 
-/// The commit of the newest release. docs/formats.md lists what else a release adds.
+/// The commit of the newest release. docs/formats.md lists the other steps for a new release.
 const PREVIOUS: &str = "fdc6c2aedda4db0f0d47a828bbdcf26c728a6fb7";
 
-/// The one test that needs it.
+/// The only test that needs the previous release's binary.
 pub const TEST: &str =
     "berth-tests::whole rolling_upgrade::a_cell_is_upgraded_one_process_after_the_other_under_load";
 
-/// Builds it if the cache does not have it; returns the file.
+/// Returns the path of the previous release's binary, and builds it if it is not cached.
 pub fn previous(repository: &Path, cache: &Cache) -> Result<OsString> {
     let entry = cache.path("releases").join(PREVIOUS);
     if !entry.is_dir() {

@@ -8,14 +8,15 @@ use anyhow::{Context, Result};
 use crate::cache::Cache;
 use crate::conda;
 
-/// Names the program, for the test and for users who have their own.
+/// The environment variable with the path of `weed`. The test reads it, and users can set it to
+/// their own copy.
 pub const VARIABLE: &str = "SEAWEEDFS";
 const VERSION: &str = "4.18";
-/// The one test that needs it.
+/// The only test that needs SeaweedFS.
 pub const TEST: &str = "berth-node volumes::backups::tests::server::\
                         backups_are_made_verified_repaired_and_deleted_on_seaweedfs";
 
-/// The file of the program `weed`.
+/// Returns the path of the program `weed`.
 pub fn prepare(cache: &Cache) -> Result<PathBuf> {
     if let Some(own) = std::env::var_os(VARIABLE) {
         return Ok(own.into());

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 pub use berth_assets::say;
 
-/// The steps taken so far, in order.
+/// The steps that have run so far, in order.
 pub struct Steps {
     began: Instant,
     taken: Vec<FinishedStep>,
@@ -22,7 +22,7 @@ impl Steps {
         Steps { began: now(), taken: Vec::new() }
     }
 
-    /// Runs one step; `advice` says what to do should it fail.
+    /// Runs one step. If it fails, `advice` is added to the error.
     pub fn step<T>(
         &mut self,
         name: &str,
@@ -39,7 +39,8 @@ impl Steps {
         outcome.with_context(|| format!("{name} failed; {advice}"))
     }
 
-    /// Takes the steps of `first` and, on another thread, those of `second`. Waits for both, even if one fails.
+    /// Runs the steps of `first` on this thread and the steps of `second` on another. Waits for
+    /// both, even if one fails.
     pub fn in_parallel<A, B: Send>(
         &mut self,
         first: impl FnOnce(&mut Steps) -> Result<A>,

@@ -3,7 +3,7 @@
 
 use crate::packages::{QEMU, Tool};
 
-/// What `berth up` needs.
+/// Programs that `berth up` needs.
 pub fn to_run() -> Vec<Tool> {
     let mut tools = vec![
         tool(QEMU, "qemu-system-x86", "runs each container as a virtual machine"),
@@ -25,22 +25,22 @@ pub fn to_run() -> Vec<Tool> {
     tools
 }
 
-/// What a release build needs.
+/// Programs that a release build needs.
 pub fn to_build_release() -> Vec<Tool> {
     vec![tool("make", "make", "builds the memory allocator of berth")]
 }
 
-/// What coverage-guided fuzzing needs.
+/// Programs that coverage-guided fuzzing needs.
 pub fn to_fuzz() -> Vec<Tool> {
     vec![tool("c++", "g++", "builds libFuzzer")]
 }
 
-/// What making the initramfs needs.
+/// Programs needed to build the initramfs.
 pub fn to_make_assets() -> Vec<Tool> {
     vec![tool("xz", "xz-utils", "decompresses the modules of newer kernels")]
 }
 
-/// What making images needs.
+/// Programs needed to build images.
 pub fn to_make_images() -> Vec<Tool> {
     let mut tools =
         vec![tool("mmdebstrap", "mmdebstrap", "builds the Debian file systems of images")];
@@ -50,7 +50,7 @@ pub fn to_make_images() -> Vec<Tool> {
     tools
 }
 
-/// What `cargo xtask test --quick` needs.
+/// Programs that `cargo xtask test --quick` needs.
 pub fn to_test_without_guests() -> Vec<Tool> {
     let mut tools = to_run();
     tools.push(tool(
@@ -67,7 +67,7 @@ pub fn to_test_without_guests() -> Vec<Tool> {
     tools
 }
 
-/// What all tests need.
+/// Programs needed to run all tests.
 pub fn to_test() -> Vec<Tool> {
     let mut tools = to_test_without_guests();
     tools.extend(to_make_images());
@@ -84,7 +84,7 @@ pub fn to_test() -> Vec<Tool> {
     tools
 }
 
-/// What the public suites for Docker's API need.
+/// Programs that the public suites for Docker's API need.
 pub fn to_run_suites() -> Vec<Tool> {
     let mut tools = to_make_images();
     tools.extend([
@@ -96,7 +96,7 @@ pub fn to_run_suites() -> Vec<Tool> {
     tools
 }
 
-/// What `cargo xtask bench` needs.
+/// Programs that `cargo xtask bench` needs.
 pub fn to_bench() -> Vec<Tool> {
     let own = [
         tool("qperf", "qperf", "measures published ports and outbound traffic"),
@@ -107,12 +107,12 @@ pub fn to_bench() -> Vec<Tool> {
     [to_run(), to_make_images(), to_build_release(), own.to_vec()].concat()
 }
 
-/// What `cargo xtask lab` needs.
+/// Programs that `cargo xtask lab` needs.
 pub fn to_run_lab() -> Vec<Tool> {
     [to_run(), to_make_images(), to_package()].concat()
 }
 
-/// What `cargo xtask package` needs.
+/// Programs that `cargo xtask package` needs.
 pub fn to_package() -> Vec<Tool> {
     let own = [
         tool("dpkg-deb", "dpkg", "builds the package"),

@@ -1,7 +1,7 @@
-//! `cargo xtask up`: from a fresh clone to a running cell in one command.
+//! `cargo xtask up`: takes a fresh clone to a running cell in one command.
 //!
-//! It prepares and builds, then becomes `berth up`, with a busybox image to preload. Whether that makes
-//! network namespaces or plain processes is decided there.
+//! It prepares the assets and builds berth, then execs `berth up` with a busybox image to preload.
+//! `berth up` decides whether hosts are network namespaces or plain processes.
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
@@ -29,7 +29,7 @@ pub fn up(install: bool, release: bool, arguments: Vec<OsString>) -> Result<()> 
     steps.step("programs", "install the packages named below and try again", || {
         Apt::new(install).ensure(&tools)
     })?;
-    // Neither build keeps two cores busy to its end.
+    // Build in parallel, because neither build keeps two cores busy throughout.
     let (berth, (assets, busybox)) = steps.in_parallel(
         |steps| {
             steps.step("berth", "see Cargo's messages above", || workspace.build_berth(profile))

@@ -14,11 +14,11 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Interval, MissedTickBehavior};
 
-/// How often the switch is looked for, and asked how much it did.
+/// Interval for reconnecting to the switch and for polling its counters.
 const PERIOD: Duration = Duration::from_secs(1);
-/// How often it is asked for an address that a server has not given yet.
+/// Interval for polling the switch for pending DHCP leases.
 const LEASE_PERIOD: Duration = Duration::from_millis(200);
-/// A switch that says nothing for so long is stuck.
+/// Timeout for each further message while the switch sends its full state.
 const ANSWER_LIMIT: Duration = Duration::from_secs(5);
 
 /// An address leased from a DHCP server on an external network.
@@ -34,14 +34,14 @@ pub struct LeaseRequest {
 /// The last observed status of the switch.
 #[derive(Clone, Default)]
 pub struct SwitchStatus {
-    /// `None` until the switch was reached once.
+    /// The network state that the switch is using. `None` until the first connection.
     pub uses: Option<Arc<NetworkState>>,
-    /// What it said of itself; `None` while this node does not reach it.
+    /// The details that the switch reported about itself. `None` while disconnected.
     pub introduction: Option<SwitchInfo>,
 }
 
 impl SwitchStatus {
-    /// Where switches of other hosts reach it.
+    /// The tunnel address at which other hosts' switches reach this switch.
     pub fn address(&self) -> Option<SwitchAddress> {
         self.introduction.as_ref()?.switch
     }
@@ -52,15 +52,16 @@ struct SwitchClient {
     wanted: watch::Receiver<Option<Arc<NetworkState>>>,
     seen: watch::Sender<SwitchStatus>,
     wishes: mpsc::UnboundedReceiver<LeaseRequest>,
-    /// Those that the switch was asked for.
+    /// Lease requests that are not yet answered.
     open: Vec<LeaseRequest>,
     metrics: NodeMetrics,
-    /// Why there is no switch, as it was last said.
+    /// The last logged connection error, kept to avoid logging it repeatedly.
     missed: Option<String>,
 }
 
-/// Sees that the switch has what is wanted (`None`: nobody knows yet, it keeps what it has), and tells what it
-/// uses. Ends when nobody can want anything any more.
+/// Keeps the switch in sync with the desired network state, and publishes the switch's status.
+/// While the desired state is `None` (not yet known), the switch keeps its current state. Returns
+/// when the sender of the desired state is dropped.
 pub async fn run_switch_client(
     run_directory: PathBuf,
     wanted: watch::Receiver<Option<Arc<NetworkState>>>,
@@ -87,7 +88,7 @@ pub async fn run_switch_client(
 }
 
 impl SwitchClient {
-    /// Those that nobody waits for any more: they would pile up while there is no switch.
+    /// Drops cancelled lease requests, which would otherwise pile up while the switch is down.
     fn drop_abandoned_requests(&mut self) {
         while let Ok(wish) = self.wishes.try_recv() {
             self.open.push(wish);
@@ -128,7 +129,8 @@ impl SwitchClient {
         }
     }
 
-    /// Tells the switch what is new, a piece after the other; `None` if it refuses.
+    /// Sends the differences from the switch's current state, in chunks. Returns `None` if the
+    /// switch rejects a chunk.
     async fn sync_state(
         &self,
         link: &mut ControlLink,
@@ -154,7 +156,7 @@ impl SwitchClient {
         Ok(Some(Configuration { generation, state }))
     }
 
-    /// What the switch holds and uses.
+    /// Fetches the switch's current state and generation.
     async fn poll_status(&self, link: &mut ControlLink) -> Result<Configuration, ControlError> {
         let mut state = NetworkState::default();
         let mut answer: FromSwitch = link.ask(&ToSwitch::Tell).await?;
@@ -188,7 +190,7 @@ impl SwitchClient {
             let question = ToSwitch::Lease { word: word.clone(), slot: *slot };
             match link.ask(&question).await? {
                 FromSwitch::Leased { address, lease } => {
-                    // Who waited may have given up just now.
+                    // The caller may have just cancelled the request.
                     let _ = self.open.swap_remove(at).answer.send((address, lease));
                 }
                 FromSwitch::Refused { .. }
@@ -219,7 +221,7 @@ impl SwitchClient {
             FromSwitch::Reached(introduction) => {
                 self.seen.send_modify(|seen| seen.introduction = Some(introduction));
             }
-            // Nobody asked for it.
+            // Unsolicited responses are ignored.
             FromSwitch::Told(_) | FromSwitch::Leased { .. } => {}
         }
     }

@@ -36,7 +36,7 @@ fn state() -> NetworkState {
             gateway: GATEWAY,
             range: SUBNET,
             reserved: BTreeMap::new(),
-            // So nobody outside is asked for a name.
+            // An internal network never forwards DNS queries upstream.
             internal: true,
             mtu: MTU,
             planned: false,
@@ -82,7 +82,7 @@ fn state() -> NetworkState {
     }
 }
 
-/// A datagram.
+/// An empty UDP datagram in an IPv4 packet.
 fn packet(from: Ipv4Addr, to: Ipv4Addr) -> Vec<u8> {
     let mut packet = vec![0x45, 0, 0, 28, 0, 0, 0, 0, 64, 17, 0, 0];
     packet.extend([from, to].map(|address| address.octets()).concat());
@@ -90,7 +90,7 @@ fn packet(from: Ipv4Addr, to: Ipv4Addr) -> Vec<u8> {
     packet
 }
 
-/// Who has an address, by ARP.
+/// An ARP request for the address `wanted`.
 fn question(from: Ipv4Addr, wanted: Ipv4Addr) -> Vec<u8> {
     let mut question = [[0xff; 6], mac_of(from)].concat();
     question.extend([8, 6, 0, 1, 8, 0, 6, 4, 0, 1]);
@@ -107,7 +107,7 @@ fn frames() {
     let unicast = framed(&packet, mac_of(OWN), mac_of(OTHER));
     let outward = framed(&packet, mac_of(OWN), GATEWAY_MAC);
 
-    // The same question by IPv6.
+    // A neighbour solicitation, the IPv6 equivalent of the ARP request.
     let mut solicitation = vec![0x60, 0, 0, 0, 0, 24, 58, 255];
     solicitation.extend([OWN, OTHER].map(|address| SUBNET6.of(address).octets()).concat());
     solicitation.extend([135, 0, 0, 0, 0, 0, 0, 0]);

@@ -29,18 +29,20 @@ use tokio::net::UnixDatagram;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-/// Frames that wait for one machine: the kernel holds few, and a burst of TCP is longer.
+/// Length of each VM's outgoing frame queue. The kernel queues only a few datagrams, fewer than a
+/// TCP burst.
 const WAITING_MAX: usize = 1024;
 /// How long a TCP segment waits for the rest of its burst.
 const BURST_TIMEOUT: Duration = Duration::from_millis(1);
 
 /// The driver that uses datagram sockets.
 pub struct SocketDriver {
-    /// Where they lie.
+    /// The directory that contains the sockets.
     directory: PathBuf,
-    /// The same, open: paths of sockets may have 107 bytes, and those by descriptors are short.
+    /// A descriptor of `directory`. Socket paths are limited to 107 bytes, and paths through
+    /// `/proc/self/fd` are short.
     opened: OnceLock<OwnedFd>,
-    /// They hold the sockets, not these them.
+    /// Weak, because the datapath owns this driver.
     wires: Weak<Datapath>,
     plugs: Mutex<BTreeMap<String, ServedSocket>>,
 }
@@ -61,13 +63,13 @@ impl SocketDriver {
     fn plug(&self, word: &str) -> io::Result<ServedSocket> {
         let place = self.place()?;
         let path = place.join(format!("{word}.switch"));
-        // That of a switch that ended.
+        // Remove a stale socket left by a previous switch process.
         match fs::remove_file(&path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             Ok(()) | Err(_) => {}
         }
         let socket = UnixDatagram::bind(&path)?;
-        // Each hypervisor is a user of its own.
+        // Each hypervisor runs as a different user.
         fs::set_permissions(&path, Permissions::from_mode(0o666))?;
         let (outgoing, frames) = mpsc::channel(WAITING_MAX);
         let (wires, word) = (self.wires.clone(), word.to_owned());
@@ -81,7 +83,7 @@ impl SocketDriver {
         Ok(ServedSocket { outgoing, serving })
     }
 
-    /// The directory of sockets, by a path that is short.
+    /// Returns a short path to the socket directory, through `/proc/self/fd`.
     fn place(&self) -> io::Result<PathBuf> {
         let opened = match self.opened.get() {
             Some(opened) => opened,
@@ -139,7 +141,7 @@ impl Driver for SocketDriver {
     }
 }
 
-/// Takes the frames of one machine.
+/// Reads frames from one VM and passes them to the datapath.
 async fn read(socket: &UnixDatagram, word: &str, peer: &Path, wires: &Weak<Datapath>) {
     let mut is_connected = false;
     let machine = format!("{word}.vm");
@@ -150,7 +152,8 @@ async fn read(socket: &UnixDatagram, word: &str, peer: &Path, wires: &Weak<Datap
         let received = socket.recv_from(&mut buffer).await;
         let Some(wires) = wires.upgrade() else { return };
         match received {
-            // Any hypervisor may write to the socket; only this one has this name.
+            // Any hypervisor may write to the socket, so accept only datagrams from this VM's
+            // socket path.
             Ok((length, sender))
                 if sender.as_pathname().is_some_and(|path| path.ends_with(&machine)) =>
             {
@@ -175,7 +178,7 @@ async fn read(socket: &UnixDatagram, word: &str, peer: &Path, wires: &Weak<Datap
                     frames = 0;
                     tokio::task::yield_now().await;
                 }
-                // Meanwhile the machine's own kernel holds what it sends.
+                // While the rate limiter waits, the guest's kernel buffers outgoing frames.
                 wait(buckets.pause(slot, rate, length, began.elapsed())).await;
             }
             Ok(_) => wires.lose(DropReason::Unplugged),
@@ -187,7 +190,7 @@ async fn read(socket: &UnixDatagram, word: &str, peer: &Path, wires: &Weak<Datap
     }
 }
 
-/// Gives one machine its frames, as fast as it takes them.
+/// Writes queued frames to one VM, as fast as the VM accepts them.
 async fn write(
     socket: &UnixDatagram,
     word: &str,
@@ -227,13 +230,13 @@ async fn write(
                     );
                 }
             }
-            // One that is not there yet, or no longer, misses it.
+            // The frame is lost if the VM has not started yet or has stopped.
             Ok(_) | Err(_) => {}
         }
     }
 }
 
-/// Appends the segments that follow. Returns the first frame that is none of them.
+/// Appends the following segments to `merged`. Returns the first frame that cannot be appended.
 async fn coalesce(merged: &mut Coalesced, frames: &mut mpsc::Receiver<Vec<u8>>) -> Option<Vec<u8>> {
     let deadline = Instant::now() + BURST_TIMEOUT;
     loop {

@@ -13,16 +13,17 @@ use std::sync::Arc;
 /// Everything that the switch needs to know.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkState {
-    /// By their words, which are drawn for each machine.
+    /// The NIC sockets by socket id, which is generated for each VM.
     pub cables: BTreeMap<String, NicSocketSpec>,
     pub directory: Directory,
-    /// Guests reach none of these: schedulers, and what the operator closes.
+    /// Addresses that guests may not reach: the schedulers, and addresses that the operator blocks.
     pub closed: BTreeSet<IpAddr>,
-    /// `guest_egress` of the node.
+    /// The node's `guest_egress` setting.
     pub way_out: bool,
-    /// The node listens there, and must find them free when it starts again.
+    /// Ports on which the node listens. They are never published, so that they are free when the
+    /// node restarts.
     pub own_ports: BTreeSet<u16>,
-    /// As `closed`, whole subnets.
+    /// Subnets that guests may not reach.
     pub closed_subnets: BTreeSet<Subnet>,
 }
 
@@ -31,13 +32,14 @@ pub struct NetworkState {
 pub struct NicSocketSpec {
     pub container: ContainerId,
     pub nics: Vec<Nic>,
-    /// Whom to ask for names of the outside; empty for the host's own.
+    /// Upstream DNS servers for external names. If empty, the host's resolvers are used.
     pub dns: Vec<IpAddr>,
-    /// Of the container, for trust levels, and for addresses on container networks.
+    /// The container's published ports. They are needed for trust levels and for addresses on
+    /// container networks.
     pub ports: Vec<PublishedPort>,
 }
 
-/// A state and its number, which rises with each change.
+/// A network state and its generation, which increases with each change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Configuration {
     pub generation: Generation,
@@ -51,7 +53,7 @@ pub struct NetworkStateChange {
     pub generation: Generation,
     pub cables: Vec<(String, Option<NicSocketSpec>)>,
     pub directory: DirectoryUpdate,
-    /// The rest is small, and whole each time.
+    /// This field and the following fields are small, so every change carries them in full.
     pub closed: BTreeSet<IpAddr>,
     pub way_out: bool,
     pub own_ports: BTreeSet<u16>,
@@ -60,13 +62,15 @@ pub struct NetworkStateChange {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ToSwitch {
-    /// What do you hold? Answered with `Told`, as often as it takes, and `Holds`.
+    /// Requests the switch's full state. The response is any number of `Told` messages, followed by
+    /// `Holds`.
     Tell,
-    /// How much was there to do?
+    /// Requests the switch's traffic counters. The response is `Kept`.
     Count,
-    /// Who are you?
+    /// Requests the switch's details. The response is `Reached`.
     Introduce,
-    /// `Refused` if the switch does not hold `since`, else `Kept`.
+    /// Applies a change. The response is `Kept`, or `Refused` if the switch is not at generation
+    /// `since`.
     Change(Box<NetworkStateChange>),
     /// Requests the address that an external DHCP server has leased to a VM's NIC. The switch
     /// responds immediately with `Leased` or `Refused`. The first request starts the DHCP exchange,
@@ -76,11 +80,11 @@ pub enum ToSwitch {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FromSwitch {
-    /// A part of what it holds, as a change of a state with nothing in it.
+    /// One chunk of the switch's state, expressed as a change to an empty state.
     Told(Box<NetworkStateChange>),
-    /// That was all of it.
+    /// Marks the end of the state and carries its generation.
     Holds(Generation),
-    /// It is in use, and within a second it is on disk.
+    /// The generation is in effect, and will be on disk within a second.
     Kept {
         generation: Generation,
         counts: Counts,
@@ -98,35 +102,36 @@ pub enum FromSwitch {
 /// The details of a switch that its node reports to the cell.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SwitchInfo {
-    /// Where other switches reach it. `None`: none does, and the host has no networks.
+    /// The tunnel address for other switches. `None` if the switch has no tunnel; the host then has
+    /// no networks.
     pub switch: Option<SwitchAddress>,
-    /// Where the host's kernel takes frames by vxlan, if it does.
+    /// The address at which the host's kernel receives VXLAN traffic, if VXLAN is enabled.
     pub vxlan: Option<SocketAddr>,
-    /// Ports that it serves for nobody, beside those that the node told it.
+    /// Ports that the switch never publishes, in addition to [`NetworkState::own_ports`].
     pub own_ports: BTreeSet<u16>,
-    /// The file of the network namespace where it serves published ports, if that is another than
-    /// its own: addresses there are the host's as well.
+    /// Path of the network namespace in which the switch serves published ports, if that is not its
+    /// own namespace. Addresses in that namespace also count as the host's.
     pub publish_namespace: Option<PathBuf>,
 }
 
-/// Frames since the switch began, and what is open now.
+/// Frame counters since the switch started, and current gauges.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Counts {
-    /// By one of [`berth_metrics::node::SWITCH_WAYS`].
+    /// Forwarded frames, keyed by a label from [`berth_metrics::node::SWITCH_WAYS`].
     pub frames: BTreeMap<String, u64>,
-    /// By one of [`berth_metrics::node::SWITCH_LOSSES`].
+    /// Dropped frames, keyed by a reason from [`berth_metrics::node::SWITCH_LOSSES`].
     pub dropped: BTreeMap<String, u64>,
-    /// Of guests with the outside, and of clients with published ports.
+    /// Open connections: outbound from guests, and inbound to published ports.
     pub connections: u64,
     /// Published ports that this host cannot listen on.
     pub ports_unserved: u64,
-    /// Networks that the kernel carries.
+    /// The number of networks that the kernel forwards.
     pub kernel_networks: u64,
     /// The number of leases that external DHCP servers have granted to local container VMs.
     pub leases: u64,
 }
 
-/// Version 1 of the protocol was that of switches without networks.
+/// The handshake message. Protocol version 1 is not accepted, because it has no networks.
 pub fn hello() -> Hello {
     Hello { protocol_min: 2, protocol_max: 2, ..crate::control::hello() }
 }

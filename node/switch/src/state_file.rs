@@ -15,9 +15,10 @@ use tokio::sync::watch;
 
 const FILE: &str = "network";
 const FORMAT: Format = Format(0x4e03);
-/// Version 1 was that of switches without networks: there is nothing in it.
+/// File format version. A version 1 file has no networks and is read as an empty state.
 const VERSION: u16 = 2;
-/// Between two writes: a state may have megabytes, and changes with each container of a cluster.
+/// Minimum interval between writes. A state can be megabytes, and changes with every container in
+/// the cluster.
 const PERIOD: Duration = Duration::from_secs(1);
 
 /// The current state and its file.
@@ -27,7 +28,8 @@ pub struct SwitchStateFile {
 }
 
 impl SwitchStateFile {
-    /// An error names the file.
+    /// Loads the state, or an empty state if the file is missing. An error includes the file's
+    /// path.
     pub fn load(directory: &Path) -> Result<SwitchStateFile, (PathBuf, io::Error)> {
         let path = directory.join(FILE);
         let held = match fs::read(&path) {
@@ -42,7 +44,8 @@ impl SwitchStateFile {
         self.held.borrow().clone()
     }
 
-    /// An error says why it is refused.
+    /// Applies a change. Returns an error message if the change is not based on the current
+    /// generation.
     pub fn take(&self, change: NetworkStateChange) -> Result<(), String> {
         let Configuration { generation, state } = self.held();
         if change.since != generation || change.generation <= generation {
@@ -58,7 +61,8 @@ impl SwitchStateFile {
         Ok(())
     }
 
-    /// Writes what is taken from now on, and ends once it is gone and all is written.
+    /// Returns a future that writes each later change to disk. The future completes once `self` is
+    /// dropped and the last change is written.
     pub fn write(&self) -> impl Future<Output = ()> + use<> {
         let (directory, mut held) = (self.directory.clone(), self.held.subscribe());
         async move {
@@ -71,7 +75,8 @@ impl SwitchStateFile {
                     tracing::warn!(%error,
                         "cannot save the switch state; a restart would lose the latest changes");
                 }
-                // Cut short at the end, when what came meanwhile is written.
+                // The delay ends early when the sender is dropped, so that the last changes are
+                // written immediately.
                 let mut over = held.clone();
                 drop(tokio::time::timeout(PERIOD, over.wait_for(|_| false)).await);
             }

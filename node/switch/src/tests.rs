@@ -1,4 +1,4 @@
-//! The switch as a whole, against real sockets and a real disk.
+//! Tests of the whole switch, with real sockets and a real disk.
 
 use super::*;
 use berth_metrics::node::NodeMetrics;
@@ -57,7 +57,8 @@ async fn connect(directory: &Path) -> ControlLink {
     .await
 }
 
-/// Of a switch that holds nothing but `before`, which has one number less.
+/// Sends the change from `before` to `state`, assuming that the switch holds `before` at
+/// `generation - 1`.
 async fn change(
     link: &mut ControlLink,
     (generation, before): (u64, NetworkState),
@@ -117,7 +118,7 @@ fn address(number: u8) -> Ipv4Addr {
     Ipv4Addr::new(10, 0, 0, number)
 }
 
-/// One network with a machine for each number.
+/// A state with one network and one VM for each number.
 fn plugged(numbers: &[u8]) -> NetworkState {
     let cable = |number: u8| {
         let nic = Nic {

@@ -1,20 +1,20 @@
-//! What a tar says of one of its entries, whichever headers said it.
+//! The metadata of one tar entry, merged from all of its headers.
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TarEntry {
     pub path: Vec<u8>,
     pub kind: TarKind,
-    /// Bytes of data that follow, holes included; zero for all but files.
+    /// Length of the data in bytes, including holes. Zero for everything except regular files.
     pub size: u64,
-    /// Where they start in the stream.
+    /// Offset of the entry's data in the stream.
     pub offset: u64,
     /// Permission bits with set-id and sticky bits.
     pub mode: u32,
     pub uid: u64,
     pub gid: u64,
-    /// Seconds since 1970.
+    /// Modification time in seconds since the Unix epoch.
     pub mtime: u64,
-    /// Names and values.
+    /// Extended attributes as (name, value) pairs.
     pub xattrs: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
@@ -23,7 +23,7 @@ pub enum TarKind {
     File,
     Directory,
     Symlink(Vec<u8>),
-    /// Another name of a file that came before.
+    /// A hard link to an earlier entry.
     Link(Vec<u8>),
     Character {
         major: u32,
@@ -37,7 +37,7 @@ pub enum TarKind {
 }
 
 impl TarEntry {
-    /// Bytes of its name, link and attributes.
+    /// Total length in bytes of the entry's path, link target and extended attributes.
     pub fn words(&self) -> usize {
         let target = match &self.kind {
             TarKind::Link(target) | TarKind::Symlink(target) => target.len(),

@@ -14,7 +14,7 @@ const LINK: Range<usize> = 157..257;
 pub const DEVICE_MAJOR: Range<usize> = 329..337;
 pub const DEVICE_MINOR: Range<usize> = 337..345;
 const PREFIX: Range<usize> = 345..500;
-/// star keeps times at the end of the prefix.
+/// The `star` format has a shorter prefix field, followed by timestamps.
 const STAR_PREFIX: Range<usize> = 345..476;
 /// GNU tar has its access and change times where ustar has the prefix.
 const GNU_TIMES: Range<usize> = 345..369;
@@ -30,7 +30,8 @@ impl Header {
         number(&self.0[field])
     }
 
-    /// Some writers, Sun's tar among them, sum signed bytes.
+    /// Accepts both the unsigned and the signed sum, because some writers, such as Sun's tar, sum
+    /// signed bytes.
     pub fn has_valid_checksum(&self) -> bool {
         let bytes = self.0.iter().enumerate();
         let bytes = bytes.map(|(at, byte)| if CHECKSUM.contains(&at) { b' ' } else { *byte });
@@ -64,7 +65,8 @@ impl Header {
     }
 }
 
-/// Octal digits, or two's complement behind a set first bit. An empty field is zero.
+/// Parses a numeric field: octal digits, or base-256 two's complement if the top bit is set. An
+/// empty field is zero.
 pub fn number(field: &[u8]) -> Option<i64> {
     if let Some((first, rest)) = field.split_first().filter(|(first, _)| **first >= 0x80) {
         // The second bit is the sign.

@@ -1,4 +1,4 @@
-//! Reads the map of a file with holes, from wherever its form of tar keeps it.
+//! Reads the sparse map of a file, in each of the tar formats that has one.
 
 use super::header::{Header, number};
 use super::{BLOCK, MAP_MAX, TarError, TarStream, read_some};
@@ -6,7 +6,8 @@ use crate::sparse::{MapPlace, Records, Sparse, pairs};
 use std::io::Read;
 
 impl<R: Read> TarStream<R> {
-    /// The map of an old GNU header: four parts in it, the rest in blocks behind it.
+    /// Reads an old GNU sparse map. The header holds four regions, and extension blocks after it
+    /// hold the rest.
     pub(super) fn old_map(&mut self, header: &Header) -> Result<(), TarError> {
         let bytes = &header.0;
         let wrong = || self.field("sparse map");
@@ -37,8 +38,8 @@ impl<R: Read> TarStream<R> {
         self.set_holes(pairs(&numbers), size)
     }
 
-    /// The map in PAX records, or at the front of the data: a count, then offsets and lengths, each on
-    /// a line of its own.
+    /// Reads a PAX sparse map, which is in the PAX records or at the start of the data. In the
+    /// data, it is a count followed by offsets and lengths, one number per line.
     pub(super) fn pax_map(&mut self, records: &Records) -> Result<(), TarError> {
         let size = records.size.unwrap_or(self.data_left);
         if records.map_place() == Some(MapPlace::Records) {
@@ -71,7 +72,7 @@ impl<R: Read> TarStream<R> {
 
     fn set_holes(&mut self, parts: Option<Vec<(u64, u64)>>, size: u64) -> Result<(), TarError> {
         let sparse = parts.and_then(|parts| {
-            // Some writers end the map with an empty part at the end of the file.
+            // Some writers end the map with an empty region at the end of the file.
             Sparse::new(parts.into_iter().filter(|part| part.1 > 0).collect(), size, self.data_left)
         });
         self.sparse = Some(sparse.ok_or_else(|| self.field("sparse map"))?);

@@ -29,14 +29,14 @@ use sparse::{Next, Sparse};
 use std::io::{self, Read};
 
 const BLOCK: u64 = 512;
-/// Bound of one extension header in bytes, as in Go: long names and attributes.
+/// Maximum size of one extension header (long names and attributes) in bytes, as in Go.
 const EXTENSION_MAX: u64 = 1 << 20;
-/// Bound of an extended attribute's value in bytes, as in Linux.
+/// Maximum size of an extended attribute's value in bytes, as in Linux.
 const ATTRIBUTE_MAX: usize = 64 << 10;
-/// Bound of a map of holes, in numbers; each part has two.
+/// Maximum count of numbers in a sparse map. Each data region has two: offset and length.
 const MAP_MAX: usize = 1 << 20;
 
-/// Why a stream is not a tar that can be read.
+/// An error from reading a tar stream.
 #[derive(Debug, thiserror::Error)]
 pub enum TarError {
     #[error("tar is truncated after {0} bytes")]
@@ -53,7 +53,7 @@ pub enum TarError {
     Io(#[source] io::Error),
 }
 
-/// What extension headers say about the entry after them. Of each kind the last one counts.
+/// The extension headers that apply to the next entry. If a kind repeats, the last header wins.
 #[derive(Default)]
 struct Extension {
     long_name: Option<Vec<u8>>,
@@ -64,10 +64,10 @@ struct Extension {
 pub struct TarStream<R> {
     source: R,
     position: u64,
-    /// Of the current entry: data not yet read, then padding.
+    /// Unread data bytes of the current entry. `padding` more bytes follow them.
     data_left: u64,
     padding: u64,
-    /// Of one with holes.
+    /// Set if the current entry is a sparse file.
     sparse: Option<Sparse>,
 }
 
@@ -76,7 +76,8 @@ impl<R: Read> TarStream<R> {
         Self { source, position: 0, data_left: 0, padding: 0, sparse: None }
     }
 
-    /// The next entry; its data is then read from `self`. `None` at the end of the archive.
+    /// Returns the next entry, whose data can then be read from `self`. Returns `None` at the end
+    /// of the archive.
     pub fn next_entry(&mut self) -> Result<Option<TarEntry>, TarError> {
         let mut extension = Extension::default();
         loop {
@@ -90,7 +91,8 @@ impl<R: Read> TarStream<R> {
                     let pax = Pax::parse(&self.extension_data(&header)?);
                     extension.pax = pax.ok_or_else(|| self.field("extension"))?;
                 }
-                // To Go a global header is an entry, which uses up the extensions before it.
+                // Go treats a global header as an entry, so the header consumes any preceding
+                // extensions.
                 b'g' => {
                     self.expect_data(self.size(&header)?);
                     extension = Extension::default();
@@ -100,7 +102,7 @@ impl<R: Read> TarStream<R> {
         }
     }
 
-    /// Reads to the end of the stream, past what the archive needs.
+    /// Discards the rest of the stream, including any bytes after the end of the archive.
     pub fn drain(mut self) -> Result<R, TarError> {
         self.skip_entry()?;
         io::copy(&mut self.source, &mut io::sink()).map_err(TarError::Io)?;
@@ -118,7 +120,8 @@ impl<R: Read> TarStream<R> {
             }
             filled += count;
         }
-        // Some writers leave the end marks away; a stream that ends between entries is whole.
+        // Some writers omit the end-of-archive blocks, so a stream that ends between entries is
+        // complete.
         if filled == 0 || (filled == block.len() && block.iter().all(|byte| *byte == 0)) {
             return Ok(None);
         }
@@ -149,7 +152,7 @@ impl<R: Read> TarStream<R> {
         let sparse_name = pax.sparse.name.clone().filter(|_| is_sparse);
         let path = sparse_name.or(long_name).or(pax.path).unwrap_or_else(|| header.path());
         let link = long_link.or(pax.link).unwrap_or_else(|| header.link());
-        // Only files have data, whatever size the others state.
+        // Only regular files have data. The size field of other entries is ignored.
         let size = pax.size.map_or_else(|| self.size(header), Ok);
         let kind = self.kind(header, &path, link, matches!(size, Ok(0)))?;
         let size = if kind == TarKind::File { size? } else { 0 };
@@ -158,7 +161,7 @@ impl<R: Read> TarStream<R> {
         };
         let mode = read(None, MODE, "mode")? as u32 & 0o7777;
         let (uid, gid) = (owner(read(pax.uid, UID, "user")?), owner(read(pax.gid, GID, "group")?));
-        // Times before 1970 and beyond reason do not stop an image from running.
+        // A negative or unreadable mtime becomes 0, so that it does not stop an image from running.
         let mtime = pax.mtime.or_else(|| header.number(MTIME)).unwrap_or(0).max(0).unsigned_abs();
         let xattrs: Vec<_> = pax.xattrs.into_iter().collect();
         if xattrs.iter().any(|(name, value)| (name.len() + 1).max(value.len()) > ATTRIBUTE_MAX) {
@@ -185,7 +188,7 @@ impl<R: Read> TarStream<R> {
             let number = header.number(field).ok_or_else(|| self.field("device number"));
             number.map(|number| number as u32)
         };
-        // Numbers of types as POSIX and its predecessors have them.
+        // Type flags as defined by POSIX and older tar formats.
         Ok(match header.type_flag() {
             // Before ustar, a directory was a file whose name ends in a slash.
             0 if path.ends_with(b"/") => TarKind::Directory,
@@ -207,7 +210,7 @@ impl<R: Read> TarStream<R> {
         })
     }
 
-    /// `None` if it is empty.
+    /// Reads a GNU long name. Returns `None` if the name is empty.
     fn long_name(&mut self, header: &Header) -> Result<Option<Vec<u8>>, TarError> {
         let name = until_nul(&self.extension_data(header)?).to_vec();
         Ok(Some(name).filter(|name| !name.is_empty()))
@@ -246,7 +249,7 @@ impl<R: Read> TarStream<R> {
 }
 
 impl<R: Read> Read for TarStream<R> {
-    /// The current entry's data.
+    /// Reads the current entry's data.
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let fit = |count: u64| usize::try_from(count).unwrap_or(usize::MAX).min(buffer.len());
         let most = match self.sparse.as_ref().map(Sparse::next) {
@@ -280,8 +283,8 @@ fn read_some(source: &mut impl Read, buffer: &mut [u8]) -> Result<usize, TarErro
     }
 }
 
-/// The owner that a file has after Docker passed this id to `lchown`: the kernel takes 32 bits, and
-/// -1 leaves the file to root.
+/// Converts an id as `lchown` does when Docker extracts a file: the kernel uses the low 32 bits,
+/// and -1 leaves the file owned by root.
 fn owner(id: i64) -> u64 {
     match id as u32 {
         u32::MAX => 0,

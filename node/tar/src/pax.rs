@@ -3,7 +3,7 @@
 use crate::sparse::Records;
 use std::collections::BTreeMap;
 
-/// What it overrides in the next entry.
+/// The fields that a PAX header overrides in the next entry.
 #[derive(Default)]
 pub struct Pax {
     pub path: Option<Vec<u8>>,
@@ -17,8 +17,8 @@ pub struct Pax {
 }
 
 impl Pax {
-    /// Records have the form `length key=value\n`, where the length counts the whole record.
-    /// `None` if one is malformed.
+    /// Parses records of the form `length key=value\n`, where the length counts the whole record.
+    /// Returns `None` if a record is malformed.
     pub fn parse(mut data: &[u8]) -> Option<Pax> {
         let mut pax = Pax::default();
         while !data.is_empty() {
@@ -41,7 +41,7 @@ impl Pax {
             return Some(());
         }
         match key {
-            // The header's own field stays in force.
+            // An empty value does not override the field in the tar header.
             _ if value.is_empty() => {}
             b"path" => self.path = Some(value.to_vec()),
             b"linkpath" => self.link = Some(value.to_vec()),

@@ -1,31 +1,31 @@
-//! Files with holes, as GNU tar writes them: which parts of a file are in the archive. Pure.
+//! Sparse files in GNU tar: tracks which regions of a file are stored in the archive. Pure.
 //!
-//! Reads the maps of the old GNU header and of all three PAX notations. Guarantees: a map that goes back,
-//! reaches beyond the file or does not fit the data is refused.
+//! Supports the maps of the old GNU header and of all three PAX formats. A map is rejected if its
+//! regions are out of order, extend beyond the file, or do not match the size of the stored data.
 
 use std::collections::VecDeque;
 
-/// What is left of one file: its parts that hold data, and where reading stands.
+/// The read state of a sparse file: the remaining data regions and the current offset.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Sparse {
-    /// Offset and length.
+    /// Data regions as (offset, length).
     parts: VecDeque<(u64, u64)>,
     pub size: u64,
     at: u64,
 }
 
-/// What comes next in a file.
+/// The next region of a sparse file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Next {
-    /// So many zeros that are not in the archive.
+    /// A hole of this many zero bytes, which are not stored in the archive.
     Hole(u64),
-    /// So many bytes of the archive.
+    /// This many bytes of data from the archive.
     Data(u64),
     End,
 }
 
 impl Sparse {
-    /// `stored` is how many bytes of data the archive has of it.
+    /// `stored` is the number of data bytes in the archive. Returns `None` if the map is invalid.
     pub fn new(parts: Vec<(u64, u64)>, size: u64, stored: u64) -> Option<Sparse> {
         let mut end = 0_u64;
         let mut sum = 0_u64;
@@ -49,7 +49,7 @@ impl Sparse {
         }
     }
 
-    /// So much of what is next was read.
+    /// Advances the read position by `count` bytes within the next region.
     pub fn advance(&mut self, count: u64) {
         self.at += count;
         if self.parts.front().is_some_and(|(offset, length)| self.at >= offset + length) {
@@ -58,7 +58,7 @@ impl Sparse {
     }
 }
 
-/// What PAX records say of a file's holes.
+/// The `GNU.sparse.*` PAX records of an entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Records {
     numbers: Vec<u64>,
@@ -68,16 +68,17 @@ pub struct Records {
     minor: Option<u64>,
 }
 
-/// Where a file's map is.
+/// The location of a file's sparse map.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MapPlace {
     Records,
-    /// At the front of the data.
+    /// At the start of the entry's data.
     Data,
 }
 
 impl Records {
-    /// `key` is what follows `GNU.sparse.`; `None` if the value is none.
+    /// Stores one record. `key` is the part after `GNU.sparse.`. Returns `None` if the value is
+    /// malformed.
     pub fn take(&mut self, key: &[u8], value: &[u8]) -> Option<()> {
         let number = || std::str::from_utf8(value).ok()?.parse::<u64>().ok();
         match key {
@@ -96,7 +97,8 @@ impl Records {
         Some(())
     }
 
-    /// `None` for a plain file, which one in an unknown version is taken for, as in Go.
+    /// Returns `None` for a non-sparse file. As in Go, a file with an unknown sparse version counts
+    /// as non-sparse.
     pub fn map_place(&self) -> Option<MapPlace> {
         match (self.major, self.minor) {
             (Some(1), Some(0)) => Some(MapPlace::Data),

@@ -1,4 +1,4 @@
-//! Tar streams, whole, damaged and made up.
+//! Tests of the tar reader with valid, damaged and randomly mutated streams.
 
 use super::header::number;
 use super::variant_tests::set_checksum;
@@ -22,7 +22,7 @@ fn sample() -> Vec<u8> {
     let mut file = entry("bin/ping", TarKind::File);
     file.mode = 0o4755;
     file.uid = 3_000_000;
-    // A capability set whose bytes hold a line end and zeros.
+    // A capability set that contains newlines and NUL bytes.
     file.xattrs = vec![(b"security.capability".to_vec(), b"\x01\n\0\x02\n".to_vec())];
     writer.append(&file, &b"hello"[..], 5).unwrap();
     let long = format!("{}/{}", "d".repeat(120), "f".repeat(90));
@@ -52,7 +52,7 @@ fn files_with_holes_read_as_gnu_tar_means_them() {
     let path = directory.path().join("holes");
     let file = std::fs::File::create(&path).unwrap();
     use std::os::unix::fs::FileExt as _;
-    // More parts than one header holds.
+    // More data regions than fit in one header.
     for part in 0..40_u64 {
         file.write_all_at(b"data", part * 65_536 + 8192).unwrap();
     }
@@ -149,7 +149,7 @@ proptest::proptest! {
             bytes[position % length] = value;
         }
         if mended {
-            // With true checksums the fields behind them are read too.
+            // Recompute the checksums, so that the mutated fields are parsed too.
             for block in bytes.chunks_exact_mut(512) {
                 set_checksum(block, i64::from);
             }
@@ -189,7 +189,7 @@ fn what_is_said_of_one_entry_is_bounded_however_many_headers_say_it() {
     };
     let once = packed(&wordy);
     assert!(read_all(&once).is_ok());
-    // Its extension twice, before the entry itself.
+    // Put the extension header twice before the entry.
     let entry_at = once.len() - 3 * 512;
     let twice = [&once[..entry_at], &once].concat();
     assert_eq!(read_all(&twice).unwrap()[0].0.xattrs, wordy.xattrs);

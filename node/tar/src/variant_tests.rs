@@ -1,4 +1,4 @@
-//! Unusual archives that Go's `archive/tar` reads, and so Docker does.
+//! Unusual archives that Go's `archive/tar`, and therefore Docker, accepts.
 
 use super::header::{CHECKSUM, GID, MTIME, SIZE, UID};
 use super::tests::read_all;
@@ -7,7 +7,7 @@ use super::*;
 const USTAR: (usize, &[u8]) = (257, b"ustar\x0000");
 const GNU: (usize, &[u8]) = (257, b"ustar  \0");
 
-/// A header with these bytes at these offsets, then its padded data.
+/// Builds a header with the given bytes at the given offsets, followed by the padded data.
 fn member(name: &[u8], flag: u8, fields: &[(usize, &[u8])], data: &[u8]) -> Vec<u8> {
     let mut block = vec![0; 512];
     let size = format!("{:011o}", data.len());
@@ -38,7 +38,8 @@ fn file() -> Vec<u8> {
     member(b"file", b'0', &[USTAR, (UID.start, b"7")], b"data")
 }
 
-/// The one entry of these members. Another is put behind it, to see that the stream stays in step.
+/// Reads the single entry that `members` encode. A second entry is appended to check that the
+/// reader stays aligned.
 fn check(members: &[Vec<u8>]) -> (TarEntry, Vec<u8>) {
     let mut all = read_all(&[members.concat(), member(b"next", b'0', &[], b"x")].concat()).unwrap();
     assert_eq!(all.pop().unwrap().0.path, b"next");

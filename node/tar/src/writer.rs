@@ -1,15 +1,15 @@
-//! Writes a tar stream that every reader of tar takes: ustar headers, base-256 numbers for large ones, PAX
-//! records for long names and attributes.
+//! Writes a portable tar stream: ustar headers, base-256 encoding for large numbers, and PAX
+//! records for long names and extended attributes.
 //!
-//! Guarantees: what was appended is in the stream to the byte, in the order of the calls. Does not:
-//! check that the entries make sense together.
+//! Entries are written byte for byte, in the order of the calls. The writer does not check that the
+//! entries are consistent with each other.
 
 use crate::{TarEntry, TarKind};
 use std::io::{self, Read, Write};
 use tar::{EntryType, Header};
 
 const BLOCK: usize = 512;
-/// What the name and link fields of a ustar header hold.
+/// Size of the name and link fields of a ustar header.
 const NAME_MAX: usize = 100;
 
 pub struct TarWriter<W> {
@@ -50,7 +50,7 @@ impl<W: Write> TarWriter<W> {
         self.pad(size)
     }
 
-    /// Writes the end marks and gives the sink back.
+    /// Writes the end-of-archive blocks and returns the sink.
     pub fn finish(mut self) -> io::Result<W> {
         self.sink.write_all(&[0; 2 * BLOCK])?;
         self.sink.flush()?;
@@ -105,7 +105,8 @@ fn put_name(field: &mut [u8; NAME_MAX], name: &[u8], key: &str, records: &mut Ve
     }
 }
 
-/// The length at the front counts its own digits, so it may take a second try.
+/// Appends one PAX record. The length prefix counts its own digits, so it may need to be
+/// incremented.
 fn record(key: &[u8], value: &[u8], records: &mut Vec<u8>) {
     let rest = key.len() + value.len() + 3;
     let digits = |number: usize| number.to_string().len();
@@ -120,7 +121,7 @@ fn record(key: &[u8], value: &[u8], records: &mut Vec<u8>) {
     records.push(b'\n');
 }
 
-/// An empty entry of root's with the usual permissions.
+/// Returns an empty entry owned by root, with default permissions.
 pub fn entry(path: &str, kind: TarKind) -> TarEntry {
     TarEntry {
         path: path.as_bytes().to_vec(),

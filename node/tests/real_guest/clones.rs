@@ -1,11 +1,11 @@
-//! Machines that start from a template: what they share, what they must not, and what becomes of those
-//! that nobody took.
+//! Tests of VMs that start from a template: the state that clones share, the state that must be
+//! unique, and the cleanup of unused spares.
 
 use super::*;
 use berth_metrics::clones::CloneMetrics;
 use berth_node_hypervisor::qemu::clones::{NetworkBackend, PoolLimits, TemplateKind};
 
-/// One kind, of which two stand ready.
+/// A host with one template kind and two spares ready.
 pub async fn host() -> Host {
     host_confined_by(Confiner::without_groups()).await
 }
@@ -128,7 +128,7 @@ async fn a_look_into_the_files_of_what_does_not_run_takes_a_spare() {
 async fn a_clone_is_bound_to_its_numa_node() {
     let mut host = host().await;
     check_that_it_is_bound(&mut host).await;
-    // No spare, for it has to be made where it is to run.
+    // No spare is used, because the VM must be created on its NUMA node.
     assert!(host.counted("berth_node_vm_boots_total{boot=\"restored\"} 1"));
     host.hypervisor.close().await;
 }
@@ -185,7 +185,8 @@ async fn a_container_that_wants_a_machine_of_its_own_boots_it() {
 #[actix_rt::test]
 async fn a_machine_boots_where_a_clone_came_to_nothing() {
     let mut host = host().await;
-    // So a spare fails as late as it can: when it has the container's disks already.
+    // Without its agent socket, a spare fails as late as possible: after the container's disks are
+    // attached.
     for spare in std::fs::read_dir(host.root.path().join("run/spares")).unwrap() {
         std::fs::remove_file(spare.unwrap().path().join("agent.sock")).unwrap();
     }
@@ -195,7 +196,7 @@ async fn a_machine_boots_where_a_clone_came_to_nothing() {
     host.hypervisor.close().await;
 }
 
-/// Pids of the hypervisors that are nobody's.
+/// PIDs of the spares' hypervisors.
 fn spares(root: &Path) -> Vec<String> {
     let entries = std::fs::read_dir(root.join("run/spares")).unwrap();
     let pids = entries.map(|entry| entry.unwrap().path().join("hypervisor.pid"));
@@ -208,16 +209,18 @@ fn lives(pid: &String) -> bool {
     String::from_utf8_lossy(&line).contains("berth-spare-")
 }
 
-/// Whether it makes way for nobody: none of its threads in its session, and its session among others.
+/// Whether the process has normal priority: all of its threads and its autogroup have a nice value
+/// of 0.
 fn matters(pid: &String) -> bool {
     let threads = std::fs::read_dir(format!("/proc/{pid}/task")).unwrap();
     let mut threads = threads.map(|thread| {
-        // One may have ended. Behind the name, which may hold spaces, niceness is the 17th field.
+        // The thread may have exited. The nice value is the 17th field after the name, which may
+        // contain spaces.
         let stat = std::fs::read_to_string(thread.unwrap().path().join("stat")).unwrap_or_default();
         let fields = stat.rsplit(')').next().unwrap_or_default();
         fields.split_whitespace().nth(16).is_none_or(|nice| nice == "0")
     });
-    // A kernel need not group processes by session.
+    // The kernel may be built without autogroups.
     let session = std::fs::read_to_string(format!("/proc/{pid}/autogroup")).unwrap_or_default();
     threads.all(|matters| matters) && (session.is_empty() || session.ends_with(" nice 0\n"))
 }
@@ -228,7 +231,7 @@ async fn what_a_killed_node_made_ahead_is_ended_by_the_next() {
     let left = spares(host.root.path());
     assert!(left.len() == 2 && left.iter().all(lives), "{left:?}");
     assert!(left.iter().all(matters), "they waited for no one to make way for");
-    // Neither closed nor dropped, as with a node that was killed.
+    // Leak the hypervisor without closing or dropping it, as if the node had been killed.
     std::mem::forget(host.hypervisor.clone());
     let options = QemuOptions::new(from_environment("BERTH_ASSETS"), host.root.path().into());
     let next = Qemu::open(options).await.unwrap();

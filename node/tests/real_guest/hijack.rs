@@ -1,5 +1,6 @@
-//! What a guest could do that has taken its hypervisor over. The test takes the process of a running container
-//! VM over itself: it makes it call the kernel, and looks at the answers.
+//! Tests the hypervisor's sandbox against a guest that has escaped into it. Each test attaches to
+//! the hypervisor of a running container VM with ptrace, injects system calls and checks their
+//! results.
 
 #![expect(unsafe_code, reason = "a process is traced with calls that have no safe form")]
 
@@ -7,13 +8,13 @@ use super::*;
 use rustix::process::{Pid, WaitOptions, waitpid};
 use std::os::unix::fs::FileExt as _;
 
-/// How far below its stack's end a process surely has room that nobody uses.
+/// Offset below the stack pointer at which the stack is certainly unused.
 const BELOW: u64 = 2048;
 
 struct Hijacked {
     pid: u32,
     memory: std::fs::File,
-    /// As it was, and is to be again.
+    /// The original registers, which are restored on detach.
     registers: libc::user_regs_struct,
 }
 
@@ -21,10 +22,11 @@ impl Hijacked {
     fn take(pid: u32) -> Hijacked {
         let path = format!("/proc/{pid}/mem");
         let memory = std::fs::File::options().read(true).write(true).open(path).unwrap();
-        // SAFETY: without registers yet; every field of them is a number.
+        // SAFETY: every field of `user_regs_struct` is an integer, so all zeros is valid.
         let registers = unsafe { std::mem::zeroed() };
         let mut hijacked = Hijacked { pid, memory, registers };
-        // It mostly waits for something to happen, and then stands just behind a system call.
+        // The hypervisor is usually blocked in a system call, with `rip` just after a `syscall`
+        // instruction.
         for _ in 0..10_000 {
             hijacked.trace(libc::PTRACE_ATTACH, 0);
             assert!(hijacked.stopped());
@@ -41,12 +43,12 @@ impl Hijacked {
     }
 
     fn trace(&self, request: libc::c_uint, data: u64) {
-        // SAFETY: `data` is a number, or the address of registers that outlive the call.
+        // SAFETY: `data` is an integer, or the address of a register set that outlives the call.
         let done = unsafe { libc::ptrace(request, self.pid as libc::pid_t, 0, data) };
         assert_eq!(done, 0, "{}", std::io::Error::last_os_error());
     }
 
-    /// Whether it still lives.
+    /// Waits for the process to stop. Returns `false` if it terminated instead.
     fn stopped(&self) -> bool {
         let pid = Pid::from_raw(self.pid as i32);
         waitpid(pid, WaitOptions::UNTRACED).unwrap().unwrap().1.stopped()
@@ -58,7 +60,8 @@ impl Hijacked {
         registers
     }
 
-    /// Makes it call the kernel; answers the error, 0 if there is none, or nothing if that was its end.
+    /// Injects a system call. Returns its errno, 0 on success, or `None` if the call killed the
+    /// process.
     fn call(&self, number: libc::c_long, arguments: [u64; 4]) -> Option<i32> {
         self.answer(number, arguments).map(|answer| if answer < 0 { -answer as i32 } else { 0 })
     }
@@ -67,7 +70,7 @@ impl Hijacked {
         let mut registers = self.registers;
         registers.rip -= 2;
         registers.rax = number as u64;
-        // What it was doing is not begun anew.
+        // Keep the kernel from restarting the interrupted system call.
         registers.orig_rax = u64::MAX;
         [registers.rdi, registers.rsi, registers.rdx, registers.r10] = arguments;
         self.trace(libc::PTRACE_SETREGS, (&raw const registers) as u64);
@@ -75,7 +78,7 @@ impl Hijacked {
         self.stopped().then(|| self.registers().rax as i64)
     }
 
-    /// Puts something where the process can read it.
+    /// Copies bytes to the unused stack of the process and returns their address.
     fn put(&self, bytes: &[u8]) -> u64 {
         let at = self.registers.rsp - BELOW;
         self.memory.write_all_at(bytes, at).unwrap();
@@ -86,7 +89,7 @@ impl Hijacked {
         self.put(&[text.as_os_str().as_encoded_bytes(), b"\0"].concat())
     }
 
-    /// Has it connect to a port of the host's loopback.
+    /// Makes the process connect to a port on the loopback address.
     fn connect(&self, port: u16) -> Option<i32> {
         let (internet, stream) = (libc::AF_INET as u64, libc::SOCK_STREAM as u64);
         let socket = self.answer(libc::SYS_socket, [internet, stream, 0, 0])? as u64;
@@ -107,7 +110,7 @@ impl Hijacked {
         self.trace(libc::PTRACE_DETACH, 0);
     }
 
-    /// Its open file that was opened under this name.
+    /// Returns the descriptor of the process's open file whose path contains `name`.
     fn file(&self, name: &str) -> u64 {
         let mut files = std::fs::read_dir(format!("/proc/{}/fd", self.pid)).unwrap();
         let file = files.find_map(|file| {
@@ -119,7 +122,7 @@ impl Hijacked {
     }
 }
 
-/// Which of its namespaces a process does not share with this one.
+/// The namespaces that the process does not share with the test process.
 fn own_namespaces(pid: u32) -> Vec<&'static str> {
     let link = |pid: &str, name: &str| {
         std::fs::read_link(format!("/proc/{pid}/ns/{name}")).expect("a namespace")
@@ -151,7 +154,7 @@ async fn a_hijacked_hypervisor_has_bounds_and_a_network_only_if_its_guest_has_on
             let directories = groups.directories(&settings.plan().name());
             let files = directories.iter().flat_map(|group| names.map(|name| group.join(name)));
             let bound = files.map(std::fs::read_to_string).find_map(Result::ok).unwrap();
-            // Without one it says `max`, or a number that no machine comes up to.
+            // Without a limit, the file contains `max` or a number larger than any host's memory.
             assert!(bound.trim().parse::<u64>().unwrap() < 1 << 50, "{bound}");
         }
         handle.stop(StopOrder { signal: 9, grace_seconds: None });
@@ -177,7 +180,8 @@ async fn a_hijacked_clone_reaches_nothing_but_its_own_guest() {
     groups.close();
 }
 
-/// Its neighbours have the file called `shared` open as well, and `kept` says why it cannot write there.
+/// `shared` names a file that other hypervisors have open too. Writing to it must fail with
+/// `write_errno`.
 async fn check_what_it_reaches(host: &mut Host, shared: &str, kept: i32) {
     let [settings, other] =
         [1, 2].map(|container| host.settings_of(container, 1, &["sleep", "1000"]));
@@ -198,7 +202,7 @@ async fn check_what_it_reaches(host: &mut Host, shared: &str, kept: i32) {
         format!("/proc/{neighbour}/mem").into(),
         other.directory.join("delta.qcow2"),
         other.run_directory.join("monitor.sock"),
-        // Not even its own by name.
+        // Even the hypervisor's own files cannot be opened by path.
         settings.run_directory.join("monitor.sock"),
         settings.base.clone(),
     ] {
@@ -220,7 +224,7 @@ async fn check_what_it_reaches(host: &mut Host, shared: &str, kept: i32) {
     assert_eq!(hijacked.call(libc::SYS_socket, [internet, raw, 1, 0]), refused);
     let shared = hijacked.file(shared);
     assert_eq!(hijacked.call(libc::SYS_pwrite64, [shared, here, 1, 0]), Some(kept));
-    // A file by its number, which needs no name that leads there.
+    // Try to open a file by handle, which needs no reachable path.
     let number = hijacked.put(&[8_u32, 1, 2, 0].map(u32::to_ne_bytes).concat());
     let anywhere = libc::AT_FDCWD as u64;
     assert_eq!(hijacked.call(libc::SYS_open_by_handle_at, [anywhere, number, 0, 0]), refused);
@@ -237,8 +241,8 @@ async fn check_what_it_reaches(host: &mut Host, shared: &str, kept: i32) {
     }
 }
 
-/// Of all that belongs to the host, its hypervisor has its own files open, and no directory, which would be a
-/// way out.
+/// Asserts that the hypervisor has only its own files open under the host's root, and no directory,
+/// which would allow an escape.
 fn check_open_files(host: &Host, settings: &VmSettings) {
     // The stage holds a clone's warm-up files, which contain no tenant data.
     let [blanks, stage] =
@@ -272,7 +276,7 @@ async fn what_a_hijacked_hypervisor_writes_into_its_disk_leads_to_no_other_file(
     assert_eq!(host.ended(&handle).await.code, 0);
     assert_eq!(whole_output(&settings).await, "kept\n");
 
-    // The bit that says that its data are elsewhere.
+    // Set the qcow2 feature bit for an external data file.
     std::fs::File::options().write(true).open(&delta).unwrap().write_all_at(&[4], 79).unwrap();
     let handle = host.start(&host.settings(3, &["true"]));
     let exit = host.ended(&handle).await;

@@ -36,7 +36,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
 
-/// For anything that a guest does; many times what it takes on a busy machine.
+/// Timeout for any guest operation. It is many times longer than the operation takes on a busy
+/// host.
 const LIMIT: Duration = Duration::from_secs(120);
 
 fn from_environment(name: &str) -> PathBuf {
@@ -134,7 +135,7 @@ impl Host {
     async fn fact(&mut self) -> Fact {
         loop {
             let told = tokio::time::timeout(LIMIT, self.facts.recv()).await;
-            // How many of these come depends on the machine's load.
+            // Skip progress reports, whose number depends on the host's load.
             if let Some(fact) = told.expect("a fact in time")
                 && !matches!(fact, Fact::VmMoving { .. })
             {
@@ -171,7 +172,7 @@ impl Host {
     }
 }
 
-/// busybox's one layer as a squashfs.
+/// Converts the single layer of the busybox image into a squashfs.
 fn base_disk(path: &Path) {
     let image = from_environment("BERTH_IMAGES").join("busybox.tar");
     let file = std::fs::File::open(&image).expect("an image; run `cargo xtask test`");
@@ -232,7 +233,7 @@ fn spec(command: &[&str]) -> ContainerSpec {
     }
 }
 
-/// Control groups that nobody else has.
+/// Creates control groups that no other test uses.
 fn groups() -> Arc<Cgroups> {
     let options = CgroupsOptions {
         parent: "/".into(),
@@ -243,7 +244,7 @@ fn groups() -> Arc<Cgroups> {
     Arc::new(Cgroups::open(&options).expect("control groups; run it as root"))
 }
 
-/// Reads until `stream` has said `wanted`.
+/// Reads until the output of `stream` contains `wanted`.
 async fn hear(reader: &mut Reader, stream: OutputStream, wanted: &str) {
     let heard = async {
         let mut text = String::new();
@@ -289,7 +290,7 @@ async fn a_container_vm_serves_its_streams_and_outlives_its_node() {
     assert!(sample.processes > 0 && sample.memory > Bytes(0), "{sample:?}");
     assert!(handle.usage().unwrap().resident > Bytes::mib(16));
 
-    // The node goes and comes back; the machine does not notice.
+    // Simulate a node restart, which must not affect the VM.
     drop(handle);
     let saved = vm::saved_settings(&host.root.path().join("run")).await.unwrap();
     assert_eq!(saved.as_slice(), std::slice::from_ref(&settings));
@@ -316,7 +317,8 @@ async fn a_delta_outlives_its_run_and_a_process_that_does_not_listen_is_killed()
     let first = host.settings(1, &["sh", "-c", "echo kept > /file; exec sleep 1000"]);
     let handle = host.start(&first);
     host.started().await;
-    // PID 1 of its namespace without a handler: SIGTERM does nothing, so SIGKILL has to.
+    // The process is PID 1 of its namespace and has no handler, so SIGTERM has no effect and
+    // SIGKILL must follow.
     handle.stop(StopOrder { signal: 15, grace_seconds: Some(2) });
     assert_eq!(host.ended(&handle).await.code, 137);
 
@@ -334,7 +336,8 @@ async fn a_signal_that_comes_before_its_handler_is_heard() {
     let handle = host.start(&host.settings(1, &["sh", "-c", script]));
     host.started().await;
     handle.signal(15).await.unwrap();
-    // The first answer may be to an older question; what gives the second has got the signal.
+    // The first sample may answer an earlier request. The second proves that the guest agent has
+    // received the signal.
     for _ in 0..2 {
         handle.sample().await.unwrap();
     }
@@ -352,7 +355,7 @@ async fn an_end_that_no_node_saw_is_told_by_the_next() {
     hear(&mut reader, OutputStream::Stdout, "here\n").await;
     handle.write_stdin("go\n".into()).await.unwrap();
     drop(handle);
-    // The log ends with the record of the exit, without a node.
+    // The exit record is written to the log even though no node is running.
     assert!(tokio::time::timeout(LIMIT, reader.next()).await.unwrap().is_none());
     let handle = host.adopt(&settings);
     host.started().await;
@@ -383,7 +386,7 @@ async fn a_program_that_is_not_there_is_told_in_dockers_words() {
     assert!(exit.error.contains(words), "{}", exit.error);
 }
 
-/// Tests of NUMA need a machine that shows its nodes: any kernel that is built for them does.
+/// The CPU list of NUMA node 0. Any kernel built with NUMA support exposes it.
 fn processors_of_node_0() -> String {
     let path = "/sys/devices/system/node/node0/cpulist";
     let list = std::fs::read_to_string(path);
@@ -403,7 +406,7 @@ async fn a_container_vm_is_bound_to_its_numa_node() {
     check_that_it_is_bound(&mut Host::new().await).await;
 }
 
-/// Memory and virtual CPUs of a container VM are where its order says.
+/// Asserts that the VM's memory and vCPUs are bound to the NUMA node in its run order.
 async fn check_that_it_is_bound(host: &mut Host) {
     let mut settings = host.settings(1, &["sleep", "1000"]);
     settings.order.numa = vec![0];
@@ -415,7 +418,7 @@ async fn check_that_it_is_bound(host: &mut Host) {
         let allowed = status.lines().find_map(|line| line.strip_prefix("Cpus_allowed_list:"));
         assert_eq!(allowed.unwrap().trim(), processors_of_node_0());
     }
-    // Guest memory is the one mapping with a policy of its own.
+    // Guest memory is the only mapping with its own NUMA policy.
     let maps = std::fs::read_to_string(format!("/proc/{pid}/numa_maps")).unwrap();
     assert!(maps.lines().any(|line| line.contains(" bind:0 ")), "{maps}");
     handle.stop(StopOrder { signal: 9, grace_seconds: None });
@@ -427,7 +430,7 @@ async fn two_numa_nodes_are_two_nodes_in_the_guest() {
     let mut host = Host::new().await;
     let script = "cat /sys/devices/system/node/online /sys/devices/system/node/node*/cpulist";
     let mut settings = host.settings(1, &["sh", "-c", script]);
-    // The same node twice: machines with two are rare, and the guest cannot tell.
+    // Use node 0 twice: test hosts rarely have two nodes, and the guest sees no difference.
     settings.order.numa = vec![0, 0];
     Arc::make_mut(&mut settings.order.spec).demand.cpu = MilliCpus(2000);
     let handle = host.start(&settings);
@@ -467,7 +470,8 @@ async fn shares_become_the_weight_of_a_control_group_that_goes_with_its_containe
     let weight = read("cpu.weight").or_else(|| read("cpu.shares")).unwrap();
     assert!(["300", "3072"].contains(&weight.trim()), "{weight}");
 
-    // The next node finds it by its run directory, and takes the group away with it.
+    // A restarted node finds the VM through its run directory, and removes the cgroup when the VM
+    // ends.
     drop(handle);
     let handle = host.adopt(&settings);
     host.started().await;

@@ -1,9 +1,9 @@
-//! What a guest frees goes back to its host.
+//! Tests that memory and disk space freed by a guest are returned to the host.
 
 use super::*;
 use std::os::unix::fs::MetadataExt as _;
 
-/// Waits until `is_free` says so.
+/// Polls until `is_free` returns true.
 async fn given_back(is_free: impl Fn() -> bool) {
     let freed = async {
         let mut looks = tokio::time::interval(Duration::from_millis(100));
@@ -27,7 +27,7 @@ async fn memory_that_a_clone_frees_returns_to_its_host() {
     host.hypervisor.close().await;
 }
 
-/// A container with this limit takes so many MiB and frees them.
+/// Runs a container with memory limit `limit` that allocates `mib` MiB and then frees them.
 async fn check_that_it_returns(host: &mut Host, limit: Bytes, mib: u64) {
     let script = format!(
         "head -c {mib}m /dev/zero > /dev/shm/file; echo full; read line; rm /dev/shm/file; \
@@ -44,7 +44,8 @@ async fn check_that_it_returns(host: &mut Host, limit: Bytes, mib: u64) {
     let full = handle.usage().unwrap().resident;
     handle.write_stdin("on\n".into()).await.unwrap();
     hear(&mut reader, OutputStream::Stdout, "empty\n").await;
-    // Only whole free blocks are reported to the host: about 20 MiB stay where blocks are 2 MiB.
+    // The guest reports only whole free blocks to the host. With 2 MiB blocks, about 20 MiB stay
+    // resident.
     let most = Bytes::mib(mib - (mib / 5).max(20));
     given_back(|| full.saturating_sub(handle.usage().unwrap().resident) >= most).await;
     handle.write_stdin("end\n".into()).await.unwrap();
@@ -68,7 +69,7 @@ async fn disk_space_that_a_guest_frees_returns_to_its_datastore() {
     let full = taken();
     assert!(full.iter().all(|taken| *taken >= Bytes::mib(30)), "{full:?}");
     handle.write_stdin("on\n".into()).await.unwrap();
-    // The guest's kernel gives back in the background, and nothing any more once the disk is unmounted.
+    // The guest kernel discards blocks in the background, and stops once the disk is unmounted.
     given_back(|| taken().iter().zip(&full).all(|(now, full)| *now + Bytes::mib(20) < *full)).await;
     handle.write_stdin("end\n".into()).await.unwrap();
     assert_eq!(host.ended(&handle).await.code, 0);

@@ -1,5 +1,5 @@
-//! Machines that go on at another host: two hypervisors with one datastore, and a test between them where streams
-//! would be.
+//! Live migration tests with two hypervisors and one datastore. The test relays the handover
+//! messages in place of the streams between nodes.
 
 use super::volumes::mount;
 use super::*;
@@ -10,7 +10,7 @@ use berth_node::vm::migration::{
     ChannelEnd, MigrationChannels, MigrationDirective, MigrationRole, MigrationSide,
 };
 
-/// Of one of the two hosts.
+/// One side of a migration: a host and its run of the VM.
 struct End {
     host: Host,
     settings: VmSettings,
@@ -25,7 +25,7 @@ struct Pair {
 }
 
 impl Pair {
-    /// With the run started on `host`.
+    /// Starts the VM on `host`, which becomes the source.
     async fn new(mut host: Host, settings: VmSettings) -> Pair {
         let other = Host::new().await;
         let run = Some(host.start(&settings));
@@ -56,7 +56,7 @@ impl Pair {
         MigrationDirective { part, passages: self.passages.clone(), twins: Vec::new() }
     }
 
-    /// Orders the next one; answers the two ends that streams would have.
+    /// Starts the next migration and returns the source's and the target's channel ends.
     async fn begin(&mut self, bandwidth: Option<Bytes>) -> [ChannelEnd; 2] {
         self.order.number.count += 1;
         (self.order.bandwidth, self.order.cancelled) = (bandwidth, false);
@@ -82,7 +82,7 @@ impl Pair {
         self.moved().await
     }
 
-    /// From then on the target is the source.
+    /// Waits for the migration to complete, then swaps source and target.
     async fn moved(&mut self) -> MigrationCost {
         let told = [self.source.host.fact().await, self.target.host.fact().await];
         let [Fact::VmMoved { .. }, Fact::VmMoved { cost, .. }] = told else { panic!("{told:?}") };
@@ -92,7 +92,7 @@ impl Pair {
         cost
     }
 
-    /// Answers why, in the source's words.
+    /// Waits for the migration to fail, and returns the reason that the source reports.
     async fn stayed(&mut self) -> String {
         let told = [self.source.host.fact().await, self.target.host.fact().await];
         let [Fact::VmStayed { reason, .. }, Fact::VmStayed { .. }] = &told else {
@@ -102,7 +102,7 @@ impl Pair {
         reason.clone()
     }
 
-    /// The script gives back each line.
+    /// Asserts that the guest's script still echoes a line of input.
     async fn check_that_it_answers(&self, word: &str) {
         let directory = &self.source.settings.directory;
         let mut reader = Reader::open(directory, Epoch(1), OutputFrom::Now).await.unwrap();
@@ -129,7 +129,7 @@ impl End {
         assert!(!berth_node::output::exit_path(&self.settings.directory, Epoch(1)).exists());
     }
 
-    /// Its node is killed.
+    /// Simulates a crash of this side's node.
     async fn lose_node(&mut self) {
         let mut phase = self.run.take().unwrap().phase();
         while phase.changed().await.is_ok() {}
@@ -140,7 +140,8 @@ impl End {
     }
 }
 
-/// Until one has said all, or something that is to be `kept` from the other.
+/// Relays handover messages until a channel closes or a message matches `stop_at`. That message is
+/// not delivered.
 async fn pass_on([source, target]: &mut [ChannelEnd; 2], kept: impl Fn(&Handover) -> bool) {
     let one_way = async |from: &mut mpsc::Receiver<Handover>, to: &mpsc::Sender<Handover>| {
         while let Some(said) = from.recv().await.filter(|said| !kept(said)) {
@@ -162,7 +163,7 @@ async fn echoing(host: Host, script: &str) -> Pair {
     Pair::new(host, settings).await
 }
 
-/// While the guest writes without a pause, and is written to.
+/// Migrates the VM back and forth while it continuously writes output and reads input.
 async fn check_that_it_goes_there_and_back(host: Host) {
     let script = format!(
         "(n=0; until [ -e /over ]; do n=$((n+1)); echo $n >&2; done) & {ECHO}; \
@@ -229,7 +230,8 @@ async fn whatever_goes_wrong_in_a_migration_one_machine_goes_on() {
     assert!(pair.stayed().await.starts_with("the target VM stopped"));
     pair.check_that_it_answers("killed").await;
 
-    // The source is halted and has let go of its disks; the target has all, and never hears that.
+    // The source is paused and has released its disks. The target has the full state but never
+    // receives that message.
     let mut ends = pair.begin(None).await;
     pass_on(&mut ends, |said| matches!(said, Handover::Whole { .. })).await;
     pair.source.lose_node().await;
@@ -240,7 +242,7 @@ async fn whatever_goes_wrong_in_a_migration_one_machine_goes_on() {
     pair.source.host.started().await;
     pair.check_that_it_answers("restarted").await;
 
-    // It has moved, and the source's node never heard.
+    // The VM has moved, but the source node never receives the confirmation.
     let mut ends = pair.begin(None).await;
     pass_on(&mut ends, |said| *said == Handover::WentOn).await;
     pair.source.lose_node().await;
@@ -250,7 +252,8 @@ async fn whatever_goes_wrong_in_a_migration_one_machine_goes_on() {
     assert_eq!(pair.end().await, "got cancelled\ngot killed\ngot restarted\ngot moved\n");
 }
 
-/// The bar is for a machine that has nothing else to do; this one shares it with other tests.
+/// The downtime limit is generous, because the real target assumes an idle host and other tests
+/// share this one.
 #[actix_rt::test]
 async fn an_idle_guest_is_halted_for_a_moment() {
     let host = Host::new().await;

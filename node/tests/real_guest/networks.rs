@@ -1,4 +1,4 @@
-//! Machines on networks, with a switch of their own.
+//! Tests of VMs on networks, with a real switch.
 
 use super::clones::host_with;
 use super::*;
@@ -36,7 +36,7 @@ fn network(number: u8) -> Network {
     }
 }
 
-/// On each of them, with the address behind the gateway's.
+/// One NIC on each network, with the first address after the gateway's.
 fn attached(networks: &[Network]) -> Attachments {
     let nics = (0..).zip(networks).map(|(slot, network)| {
         let address = Ipv4Addr::from_bits(network.gateway.to_bits() + 1);

@@ -1,4 +1,4 @@
-//! What is done to disks of volumes that are open: snapshots, backups and copies, under a guest that writes them.
+//! Tests of snapshots, backups and mirroring of volume disks while a guest writes to them.
 
 use super::volumes::{mount, run};
 use super::*;
@@ -6,12 +6,12 @@ use berth_model::VolumeState;
 use berth_node_hypervisor::{DiskExport, LaunchError, OpenDisk, PIECE, VolumeDisk};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 
-/// Writes one file over again all the time, and another one whenever it is asked to.
+/// A script that overwrites one file continuously, and a second file once for each line of input.
 const WRITER: &str = "write() { dd if=/dev/urandom of=/data/$1 bs=1M count=4 conv=notrunc 2> /dev/null; \
                       sync; }; (while true; do write a; done) & \
                       while read line; do write b; echo written; done";
 
-/// A container VM that writes a volume.
+/// A container VM that writes to a volume.
 struct Writer {
     handle: VmHandle,
     reader: Reader,
@@ -37,7 +37,7 @@ impl Writer {
         writer
     }
 
-    /// Its hypervisor has the disk open past the host's page cache, unless the file system cannot do that.
+    /// Asserts that the hypervisor opened the disk with `O_DIRECT`, if the file system supports it.
     fn check_cache(&self, disk: &VolumeDisk) {
         let file = |path: &Path| std::fs::metadata(path).map(|found| (found.dev(), found.ino()));
         let (path, mut options) = (disk.path(), std::fs::File::options());
@@ -55,7 +55,7 @@ impl Writer {
         assert!(!direct.is_empty() && direct.iter().all(|direct| *direct == can), "{direct:?}");
     }
 
-    /// Has a file written over, and waits for that.
+    /// Makes the guest overwrite a file, and waits until the write is synced.
     async fn goes_on(&mut self) {
         self.handle.write_stdin("on\n".into()).await.unwrap();
         hear(&mut self.reader, OutputStream::Stdout, "written\n").await;
@@ -66,7 +66,7 @@ impl Writer {
         machine.disk(self.disk.volume.id).await.unwrap().expect("the machine has it")
     }
 
-    /// Ends it in order; answers its disk, as the next one has it.
+    /// Shuts the VM down cleanly and returns its disk, ready for the next run.
     async fn end(self, host: &mut Host) -> VolumeDisk {
         self.handle.machine().unwrap().power_off().await;
         host.ended(&self.handle).await;
@@ -84,7 +84,7 @@ fn mark(name: &str, good: bool) -> (String, bool) {
     (name.to_owned(), good)
 }
 
-/// Brings a copy of a disk up to date; answers how many pieces were read.
+/// Copies the changed chunks of a disk into `copy`. Returns the number of chunks read.
 async fn update(copy: &mut Vec<u8>, shown: &mut dyn DiskExport) -> u64 {
     copy.resize(shown.size().0 as usize, 0);
     let mut count = 0;
@@ -100,7 +100,7 @@ async fn update(copy: &mut Vec<u8>, shown: &mut dyn DiskExport) -> u64 {
     count
 }
 
-/// What a disk that nobody has open holds, or held when a snapshot was taken.
+/// Returns the raw content of a closed disk, or of one of its snapshots.
 fn content(disk: &VolumeDisk, snapshot: Option<&str>) -> Vec<u8> {
     let (path, raw) = (disk.path(), disk.directory.join("raw"));
     let (path, raw_path) = (path.to_str().unwrap(), raw.to_str().unwrap());
@@ -134,7 +134,7 @@ async fn check_backups(host: &mut Host) {
     }
     let disk = writer.end(host).await;
 
-    // A third one of the disk at rest, which was closed in order.
+    // Take a third backup from the offline disk, which was closed cleanly.
     let open = host.hypervisor.open(&disk).await.unwrap();
     let text = host.hypervisor.open(&disk).await.err().unwrap().to_string();
     assert!(text.contains("is in use"), "{text}");
@@ -178,7 +178,7 @@ async fn a_mark_is_not_good_after_a_crash_and_the_disk_still_grows() {
     let open = writer.open().await;
     drop(open.show("vault/a", None).await.unwrap());
     open.hide(&[]).await.unwrap();
-    // Only an end in order stores the mark.
+    // The dirty bitmap is stored only on a clean shutdown.
     let disk = writer.end(&mut host).await;
     let writer = Writer::start_on(&mut host, 2, disk).await;
     run("kill", &["-9", &hypervisor_of(writer.handle.settings()).to_string()]);
@@ -199,7 +199,7 @@ async fn a_mark_is_not_good_after_a_crash_and_the_disk_still_grows() {
     assert_eq!(open.show("vault/b", None).await.unwrap().size(), disk.volume.size);
 }
 
-/// A file system that is full at once.
+/// A 1 MiB tmpfs, which fills up immediately.
 struct Small(PathBuf);
 
 impl Small {
@@ -251,7 +251,7 @@ async fn a_machine_goes_on_with_the_copy_of_a_disk_or_without_it() {
         let told = std::sync::Mutex::new((Bytes::ZERO, Bytes::ZERO));
         let tell = |done: Bytes, all: Bytes| *told.lock().unwrap() = (done, all);
         open.mirror(&moved.path(), &tell).await.unwrap();
-        // They need not be equal, for the guest goes on writing.
+        // The two counts may differ, because the guest keeps writing.
         let (done, all) = *told.lock().unwrap();
         assert!(done > Bytes::ZERO && all > Bytes::ZERO, "{done:?} of {all:?}");
         writer.check_cache(&moved);
@@ -262,7 +262,7 @@ async fn a_machine_goes_on_with_the_copy_of_a_disk_or_without_it() {
         assert!(open.halt().await.is_err(), "there is no copy any more");
         writer.goes_on().await;
     }
-    // Nobody has the old one any more.
+    // The VM has released the old disk.
     host.hypervisor.open(&writer.disk).await.unwrap().close().await;
     writer.end(&mut host).await;
     let open = host.hypervisor.open(&moved).await.unwrap();

@@ -1,4 +1,4 @@
-//! Disks of volumes: who has them, what they keep, and how they grow.
+//! Tests of volume disks: locking, persistence and growth.
 
 use super::*;
 use berth_model::volume::{Mount, VolumeMount};
@@ -6,7 +6,7 @@ use berth_model::{Meta, Timestamp, Volume, VolumeId, VolumePlace, VolumeState};
 use berth_node_hypervisor::{LaunchError, VolumeDisk};
 
 impl Host {
-    /// A new one of 64 MiB.
+    /// A new 64 MiB volume.
     pub fn volume(&self, number: u8) -> VolumeDisk {
         let id = VolumeId::from_bytes([number; 16]);
         let (datastore, folder) = (DatastoreId::from_bytes([2; 16]), "main".to_owned());
@@ -35,7 +35,7 @@ impl Host {
         VolumeDisk { volume, directory, writes: true }
     }
 
-    /// Which disk keeps a machine from being started.
+    /// Tries to launch a VM, expects `DiskInUse`, and returns the path of the locked disk.
     async fn held_for(&self, settings: &VmSettings) -> PathBuf {
         let plan = settings.plan();
         for directory in [&settings.directory, &settings.run_directory] {
@@ -49,7 +49,7 @@ impl Host {
     }
 }
 
-/// Has the container mount a volume at this path.
+/// Adds a mount of the volume at `path` to the container.
 pub fn mount(settings: &mut VmSettings, path: &str, disk: &VolumeDisk) {
     let mount = VolumeMount {
         volume: disk.volume.id,
@@ -65,7 +65,8 @@ pub fn mount(settings: &mut VmSettings, path: &str, disk: &VolumeDisk) {
     settings.volumes.push(disk.clone());
 }
 
-/// One container writes two volumes, which nobody else has meanwhile; then two read them at once.
+/// One container writes two volumes while holding exclusive locks. Then two containers read them
+/// concurrently.
 pub async fn check_that_they_outlive_their_containers(host: &mut Host) {
     let mut disks = [1, 2].map(|number| host.volume(number));
     let script = "echo one > /one/file; echo two > /two/file; echo written; read line";
@@ -100,7 +101,7 @@ pub async fn check_that_they_outlive_their_containers(host: &mut Host) {
     for _ in &handles {
         host.started().await;
     }
-    // Both are there, so both end only now.
+    // Let the readers exit only after both have started, so that they overlap.
     for handle in &handles {
         handle.write_stdin("end\n".into()).await.unwrap();
     }

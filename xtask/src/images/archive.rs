@@ -1,5 +1,5 @@
-//! An image as `docker save` writes it: `manifest.json`, which names the configuration and the
-//! layers, lowest first.
+//! Writes an image in the format of `docker save`: a `manifest.json` that lists the configuration
+//! and the layers, lowest first.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -15,7 +15,8 @@ use crate::images::layer;
 use crate::images::recipes::{EPOCH, EPOCH_TEXT, Recipe, SEARCH_PATH};
 use crate::images::tree::Tree;
 
-/// Writes the archive, with layers put down in `work` first, and returns how many they are.
+/// Writes the archive and returns the number of layers. Each layer is staged in the directory
+/// `work`.
 pub fn write(file: &Path, work: &Path, recipe: &Recipe, layers: &[Tree]) -> Result<usize> {
     let out = File::create(file).with_context(|| format!("cannot write {}", file.display()))?;
     let mut archive =
@@ -43,7 +44,8 @@ struct Archive<W: Write> {
 }
 
 impl<W: Write> Archive<W> {
-    /// Adds a file, unless one of this name, and so of this content, is there.
+    /// Adds a file unless its name is already in the archive. Names are digests, so equal names
+    /// have equal content.
     fn add(&mut self, name: &str, length: u64, bytes: impl io::Read) -> Result<()> {
         if self.names.insert(name.to_owned()) {
             let mut header = Header::new_gnu();

@@ -1,5 +1,5 @@
-//! The busybox image: Debian's static busybox under the name of each of its commands, and the few
-//! files that programs look for.
+//! The busybox image: Debian's static busybox, hard-linked under each applet name, and the few
+//! files in `/etc` that programs expect.
 
 use std::fs;
 use std::path::Path;
@@ -45,7 +45,7 @@ const DIRECTORIES: [(&str, u32, u64); 17] = [
     ("var/www", 0o755, 33),
 ];
 
-/// Makes the tree from the unpacked package.
+/// Builds the file tree from the unpacked package.
 pub fn tree(package: &Path) -> Result<Tree> {
     let places = ["bin/busybox", "usr/bin/busybox"].map(|place| package.join(place));
     let program = places.iter().find(|place| place.is_file()).with_context(|| {

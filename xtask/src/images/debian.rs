@@ -13,7 +13,7 @@ use crate::images::tree::Tree;
 use crate::process::{command, succeed};
 use crate::steps::say;
 
-/// As in the small variants of Debian's own images: licences stay, the rest of the documents goes.
+/// dpkg options that drop all documentation except licences, like Debian's slim images.
 const LEAN: [&str; 5] = [
     "path-exclude=/usr/share/man/*",
     "path-exclude=/usr/share/locale/*",
@@ -22,14 +22,14 @@ const LEAN: [&str; 5] = [
     "path-include=/usr/share/doc/*/copyright",
 ];
 
-/// Some packages link their manuals into these directories, which are left out with the rest, and cannot be
-/// installed without them.
+/// Creates man page directories that are otherwise excluded. Some packages put symlinks there and
+/// fail to install without them.
 const LINKED: &str = r#"mkdir -p "$1/usr/share/man/man1" "$1/usr/share/man/man7""#;
 
-/// What mmdebstrap leaves of the machine or of the moment.
+/// Files that depend on the build host or the build time. They are removed for reproducibility.
 const TRACES: [&str; 3] = ["etc/hostname", "etc/resolv.conf", "var/cache/ldconfig/aux-cache"];
 
-/// Makes the file system with these packages and all that they need.
+/// Builds a Debian file system with `packages` and their dependencies.
 pub fn bootstrap(work: &Path, suite: &str, packages: &[&str]) -> Result<Tree> {
     let name = if packages.is_empty() { "base".to_owned() } else { packages.join("-") };
     let tar = work.join(format!("{name}.tar"));
@@ -54,7 +54,8 @@ pub fn bootstrap(work: &Path, suite: &str, packages: &[&str]) -> Result<Tree> {
     Ok(tree)
 }
 
-/// The last lines of a log: it is gone with the directory when the whole has failed.
+/// Returns the last lines of a log for an error message, because the log is deleted with the work
+/// directory on failure.
 fn tail(log: &Path) -> String {
     let text = fs::read(log).unwrap_or_default();
     let text = String::from_utf8_lossy(&text);

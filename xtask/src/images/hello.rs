@@ -17,7 +17,7 @@ pub fn tree() -> Tree {
     tree
 }
 
-/// Where the file is mapped to.
+/// The virtual address at which the ELF file is mapped.
 const BASE: u64 = 0x40_0000;
 const FILE_HEADER: usize = 64;
 const SEGMENT_HEADER: usize = 56;
@@ -29,7 +29,7 @@ fn program(text: &[u8]) -> Vec<u8> {
     let code = [
         &[0xb8, 1, 0, 0, 0][..],          // mov eax, 1 (write)
         &[0xbf, 1, 0, 0, 0],              // mov edi, 1
-        &[0x48, 0x8d, 0x35, 16, 0, 0, 0], // lea rsi, [rip + 16], behind the last instruction
+        &[0x48, 0x8d, 0x35, 16, 0, 0, 0], // lea rsi, [rip + 16] (text, after the last instruction)
         &[0xba][..],                      // mov edx, length
         &length,
         &[0x0f, 0x05],        // syscall
@@ -44,13 +44,13 @@ fn program(text: &[u8]) -> Vec<u8> {
     file.resize(16, 0);
     file.extend([2, 0, 0x3e, 0, 1, 0, 0, 0]); // executable, x86-64, version 1
     for word in [BASE + code_at, FILE_HEADER as u64, 0] {
-        file.extend(word.to_le_bytes()); // entry, segments, no sections
+        file.extend(word.to_le_bytes()); // e_entry, e_phoff, e_shoff (no sections)
     }
     file.extend([0; 4]);
     for half in [FILE_HEADER as u16, SEGMENT_HEADER as u16, 1, 0, 0, 0] {
         file.extend(half.to_le_bytes());
     }
-    file.extend([1, 0, 0, 0, 5, 0, 0, 0]); // to load, readable and executable
+    file.extend([1, 0, 0, 0, 5, 0, 0, 0]); // PT_LOAD, readable and executable
     for word in [0, BASE, BASE, size, size, 0x1000] {
         file.extend(word.to_le_bytes());
     }
@@ -72,8 +72,8 @@ mod tests {
         assert!(elf::is_static_program(&bytes));
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("hello");
-        // Written by a process of its own: while this one had the file open for writing, a child of
-        // another test could inherit that, and the file would be too busy to run.
+        // Write the file from a child process. If this process opened it for writing, another
+        // test's child could inherit the descriptor, and exec would fail with `ETXTBSY`.
         let mut install = Command::new("install")
             .args(["-m755", "/dev/stdin"])
             .arg(&file)

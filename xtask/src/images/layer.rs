@@ -1,7 +1,7 @@
-//! A layer: a tree as a tar file, and the digest by which images name it.
+//! Writes a file tree as a layer tar file, and computes the layer's digest.
 //!
-//! The order is that of the paths, owners are numbers only, and nothing of the machine gets in, so
-//! the same tree gives the same digest everywhere.
+//! Entries are sorted by path, owners are numeric, and nothing depends on the build host, so the
+//! same tree always has the same digest.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
@@ -61,7 +61,7 @@ fn append<W: Write>(builder: &mut Builder<W>, path: &Path, node: &Node) -> Resul
     Ok(())
 }
 
-/// Passes bytes on and hashes them.
+/// A writer that hashes the bytes that it forwards.
 struct Hashing<W> {
     inner: W,
     hash: Sha256,
@@ -83,7 +83,7 @@ impl<W: Write> Write for Hashing<W> {
 mod tests {
     use super::*;
 
-    /// Through a tar file and back.
+    /// Round-trips a tree through a tar file, and checks that the digest is reproducible.
     fn check(tree: &Tree) -> Tree {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("layer.tar");

@@ -27,7 +27,7 @@ use crate::images::tree::Tree;
 use crate::packages::Apt;
 use crate::steps::say;
 
-/// All that decides what the images are: they are made again when one of these changes, tests aside.
+/// The source files that define the images. Their hash, excluding test modules, is the cache key.
 const SOURCES: [&str; 7] = [
     include_str!("archive.rs"),
     include_str!("busybox.rs"),
@@ -41,9 +41,9 @@ const SOURCES: [&str; 7] = [
 /// Which images to build. Each set contains the sets before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ImageSet {
-    /// It takes a second.
+    /// Only busybox, which builds in a second.
     Busybox,
-    /// What the ordinary tests load. It needs one Debian file system of the nine.
+    /// The images that the ordinary tests load. They need only one of the nine Debian file systems.
     Basic,
     All,
 }
@@ -63,8 +63,8 @@ pub fn prepare_busybox(cache: &Cache, apt: &Apt) -> Result<PathBuf> {
     Ok(prepare(cache, apt, ImageSet::Busybox)?.join("busybox.tar"))
 }
 
-/// Builds the set unless it is cached, and returns its directory. That has no other images, so a
-/// test that loads one fails with a full cache too.
+/// Builds the image set unless it is cached, and returns its directory. The directory holds only
+/// this set, so a test that loads another image fails even if all images are cached.
 pub fn prepare(cache: &Cache, apt: &Apt, set: ImageSet) -> Result<PathBuf> {
     let (folder, smaller) = match set {
         ImageSet::Busybox => ("busybox", None),
@@ -103,7 +103,8 @@ pub fn prepare(cache: &Cache, apt: &Apt, set: ImageSet) -> Result<PathBuf> {
     })
 }
 
-/// The Debian file systems that recipes stand on, made side by side as each takes some 20 seconds.
+/// The Debian file systems that the recipes are based on. They are built in parallel, because each
+/// takes about 20 seconds.
 struct Bootstraps {
     made: Vec<(&'static [&'static str], Tree)>,
 }

@@ -1,7 +1,7 @@
-//! What the images are: for each its content and the configuration that the engine reads.
+//! The image definitions: the content and the runtime configuration of each image.
 //!
-//! They stand in for the official images of these names and are configured as those are where it
-//! matters to a test: working directories, volumes, ports, stop signals.
+//! The images replace the official images of the same names. They match the official configuration
+//! where tests depend on it: working directories, volumes, ports and stop signals.
 
 use crate::images::tree::Tree;
 
@@ -20,18 +20,20 @@ pub enum Content {
     Busybox,
     /// One static binary.
     Hello,
-    /// Debian as the lower layer; if there are packages, they and what `adjust` does are the upper.
+    /// Debian as the base layer. If there are packages, an upper layer holds them and the changes
+    /// made by `adjust`.
     Debian { packages: &'static [&'static str], adjust: fn(&mut Tree) },
     /// One layer of a newer Debian with these packages.
     Newer { packages: &'static [&'static str] },
 }
 
-/// The release of Debian inside; not the machine's, so that the images are the same everywhere.
+/// The Debian release in the images. It is independent of the build host, so that the images are
+/// the same everywhere.
 pub const SUITE: &str = "bookworm";
-/// It has a Docker Engine that current clients and buildx can use.
+/// A Debian release whose Docker Engine works with current clients and buildx.
 pub const NEWER_SUITE: &str = "trixie";
 
-/// In seconds; every file that would be younger, and every date in the images.
+/// The Unix time of every date in the images. Newer file modification times are clamped to it.
 pub const EPOCH: u64 = 1_700_000_000;
 pub const EPOCH_TEXT: &str = "2023-11-14T22:13:20Z";
 
@@ -57,7 +59,8 @@ pub const RECIPES: &[Recipe] = &[
     },
     Recipe {
         name: "nginx",
-        // With Apache's benchmark, for it has none of its own, and iptables to test netfilter.
+        // Includes ApacheBench, because nginx has no benchmark tool, and iptables to test
+        // netfilter.
         content: Content::Debian {
             packages: &["nginx-light", "apache2-utils", "iptables"],
             adjust: nginx,
@@ -69,7 +72,7 @@ pub const RECIPES: &[Recipe] = &[
     },
     Recipe {
         name: "postgres",
-        // The package makes an empty database when it is installed.
+        // Installing the package creates an empty database.
         content: Content::Debian { packages: &["postgresql-15"], adjust: |_| {} },
         command: &["pg_ctlcluster", "--foreground", "15", "main", "start"],
         ports: &["5432/tcp"],
@@ -125,7 +128,7 @@ fn redis(tree: &mut Tree) {
     tree.directory("data", 0o755, 0, 0);
 }
 
-/// Logs go where the engine collects them, as in the official image.
+/// Redirects the logs to stdout and stderr, as the official image does.
 fn nginx(tree: &mut Tree) {
     tree.symlink("var/log/nginx/access.log", "/dev/stdout");
     tree.symlink("var/log/nginx/error.log", "/dev/stderr");

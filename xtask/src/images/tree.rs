@@ -1,10 +1,10 @@
-//! A tree of files as an image sees it: paths with owner, mode and content, on no disk.
+//! An in-memory file tree for an image: paths with owner, mode and content.
 //!
-//! Trees come from tar files or are put together by hand, which needs no rights on the machine for
-//! any owner or mode. Device nodes, pipes and sockets are left out: the guest has its own.
+//! Trees are read from tar files or built in code, so any owner or mode can be set without
+//! privileges. Device nodes, pipes and sockets are omitted, because the guest creates its own.
 //!
-//! Names of one file (hard links) are brought into one form: the first name in path order holds the
-//! content, the others point at it.
+//! Hard links are normalised: the first name in path order holds the content, and the other names
+//! link to it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -19,7 +19,7 @@ use crate::images::recipes::EPOCH;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tree {
-    /// Relative paths without `.`; a directory sorts before what is in it.
+    /// Keyed by relative path without `.` components. A directory sorts before its contents.
     nodes: BTreeMap<PathBuf, Node>,
 }
 
@@ -30,9 +30,9 @@ pub struct Node {
     pub mode: u32,
     pub uid: u64,
     pub gid: u64,
-    /// Seconds.
+    /// Modification time in seconds since the Unix epoch.
     pub modified: u64,
-    /// Extended attributes such as file capabilities, as tar names them.
+    /// Extended attributes such as file capabilities, keyed by name without the PAX prefix.
     pub attributes: BTreeMap<String, Vec<u8>>,
 }
 
@@ -41,11 +41,11 @@ pub enum Kind {
     Directory,
     File(Content),
     Symlink(PathBuf),
-    /// Another name of the file at this path, which sorts before.
+    /// A hard link to the file at this path, which sorts before the link.
     HardLink(PathBuf),
 }
 
-/// The bytes of a file, which may lie in a tar file.
+/// The content of a file, held in memory or as a byte range of a tar file.
 #[derive(Clone, Debug)]
 pub struct Content {
     pub length: u64,
@@ -76,7 +76,7 @@ impl Tree {
         self.add(path, Kind::Symlink(target.into()), 0o777, 0, 0);
     }
 
-    /// Another name for the file at `first`, which must sort before `path`.
+    /// Adds a hard link to the file at `first`, which must sort before `path`.
     pub fn hard_link(&mut self, path: impl Into<PathBuf>, first: impl Into<PathBuf>) {
         let first = first.into();
         let mode = self.nodes.get(&first).map_or(0o644, |node| node.mode);
@@ -93,7 +93,8 @@ impl Tree {
         self.nodes.insert(path.into(), node);
     }
 
-    /// Reads a tar file, which must stay where it is as long as the tree is used.
+    /// Reads a tree from a tar file. The file must not be moved or deleted while the tree is in
+    /// use.
     pub fn from_tar(file: &Path) -> Result<Tree> {
         let shared = Arc::new(file.to_owned());
         let read = || File::open(file).map(tar::Archive::new);
@@ -129,7 +130,7 @@ impl Tree {
             } else {
                 continue;
             };
-            // The root directory is every image's own.
+            // Skip the entry for the root directory, which every image has implicitly.
             if !path.as_os_str().is_empty() {
                 tree.nodes.insert(path, Node { kind, mode, uid, gid, modified, attributes });
             }
@@ -138,7 +139,7 @@ impl Tree {
         Ok(tree)
     }
 
-    /// Lets the first name of each file hold its content.
+    /// Normalises hard links, so that the first name in path order holds the content.
     fn order_hard_links(&mut self) -> Result<()> {
         for (target, names) in self.hard_links() {
             let Some(node) = self.nodes.get(&target).cloned() else {
@@ -154,7 +155,7 @@ impl Tree {
         Ok(())
     }
 
-    /// For each file with several names, the one that holds the content, and the others.
+    /// Maps each hard link target to the paths that link to it.
     fn hard_links(&self) -> BTreeMap<PathBuf, Vec<PathBuf>> {
         let mut links: BTreeMap<PathBuf, Vec<PathBuf>> = BTreeMap::new();
         for (path, node) in &self.nodes {
@@ -165,9 +166,9 @@ impl Tree {
         links
     }
 
-    /// The layer that makes this tree out of `base`: what is new or different, every directory on the
-    /// way to it, and for what is gone a whiteout. If one name of a file is in it, so are all, as a
-    /// hard link does not reach into the layer below.
+    /// Returns the layer that turns `base` into this tree: new and changed entries, their parent
+    /// directories, and whiteouts for deleted entries. If one name of a hard-linked file is
+    /// included, all are, because a hard link cannot refer to a lower layer.
     pub fn above(&self, base: &Tree) -> Tree {
         let differs = |path: &Path, node: &Node| {
             base.nodes.get(path).is_none_or(|below| !node.same_to_a_user(below))
@@ -199,7 +200,8 @@ impl Tree {
         layer
     }
 
-    /// What `base` has and this lacks, without what lies below such a directory; and the mark for it.
+    /// Returns each path deleted since `base`, with the path of its whiteout file. Paths below a
+    /// deleted directory are omitted.
     fn whiteouts(&self, base: &Tree) -> Vec<(PathBuf, PathBuf)> {
         let is_directory = |path: &Path| {
             path.as_os_str().is_empty()
@@ -216,7 +218,8 @@ impl Tree {
 }
 
 impl Node {
-    /// A directory's date changes with what is in it and says nothing of its own.
+    /// Compares two nodes, ignoring a directory's modification time, which changes whenever its
+    /// contents do.
     fn same_to_a_user(&self, other: &Node) -> bool {
         let modified = match self.kind {
             Kind::Directory => self.modified,
@@ -266,7 +269,7 @@ impl PartialEq for Content {
 
 impl Eq for Content {}
 
-/// How tar names extended attributes.
+/// The PAX record prefix for extended attributes.
 pub const ATTRIBUTE: &str = "SCHILY.xattr.";
 
 fn relative(path: &Path) -> Result<PathBuf> {

@@ -47,7 +47,8 @@ pub fn stage(workspace: &Workspace, kernel: &Kernel, docs: &Path) -> Result<Stri
     Ok(format!("linux (= {linux}), glibc (= {glibc})"))
 }
 
-/// The bundle begins with the licence of its only dependency.
+/// Extracts the licence of the console's only dependency from the comment at the start of the
+/// bundle.
 fn console_notice(source: &Path) -> Result<String> {
     let bundle = fs::read_to_string(source.join("console/dist/app.js"))?;
     let notice = bundle.split_once("/*!").and_then(|(_, rest)| rest.split_once("*/"));
@@ -64,7 +65,7 @@ fn list(value: &Value) -> impl Iterator<Item = &Value> {
     value.as_array().into_iter().flatten()
 }
 
-/// The foreign crates that the shipped programs depend on, other than for their build or tests.
+/// The third-party crates that the shipped programs link, excluding build and dev dependencies.
 fn shipped_crates(metadata: &Value) -> Vec<&Value> {
     let nodes: BTreeMap<_, _> =
         list(&metadata["resolve"]["nodes"]).map(|node| (node["id"].as_str(), node)).collect();
@@ -82,7 +83,7 @@ fn shipped_crates(metadata: &Value) -> Vec<&Value> {
     list(&metadata["packages"]).filter(is_foreign).collect()
 }
 
-/// Each crate with its licence files. A text that several crates have is printed once.
+/// Lists each crate with its licence files. A text that several crates share is printed once.
 fn crate_notices(metadata: &Value) -> Result<String> {
     let (mut out, mut printed) = (String::new(), BTreeMap::new());
     for package in shipped_crates(metadata) {
@@ -105,7 +106,7 @@ fn crate_notices(metadata: &Value) -> Result<String> {
     Ok(out)
 }
 
-/// Also those of code that a crate bundles.
+/// Finds licence files recursively, so that the licences of vendored code are included.
 fn licence_files(directory: &Path) -> BTreeSet<PathBuf> {
     let mut found = BTreeSet::new();
     for entry in fs::read_dir(directory).into_iter().flatten().flatten() {

@@ -1,7 +1,8 @@
-//! `cargo xtask suites --data DIR`: runs the outside data sets of `docs/data-sets.md`.
+//! `cargo xtask suites --data DIR`: runs the external data sets of `docs/data-sets.md`.
 //!
-//! Guarantees: missing files are reported before anything is built. Every set runs even if an earlier
-//! one fails, and gets one line on standard output. Does not: download anything, or use an endpoint.
+//! Missing files are reported before anything is built. Every set runs even if an earlier set
+//! fails, and prints one line on standard output. The command downloads nothing and needs no
+//! endpoint.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -18,7 +19,8 @@ pub const OPTION: &str = "--data";
 
 const API_DOCUMENT: &str = "docker-api-v1.50.yaml";
 const SCENARIOS: &str = "scenarios/ha.json";
-/// One scenario locks the settings of a guest, which berth has no command for.
+/// Maximum number of skipped scenarios. One scenario locks a guest's settings, which berth cannot
+/// do.
 const NOT_APPLICABLE_MAX: usize = 1;
 
 const CHURN: &str = "plan --only churn --hosts 1000 --vms 10000";
@@ -49,11 +51,11 @@ const TRACES: [Trace; 6] = [
 
 struct Trace {
     kind: &'static str,
-    /// In the order that `--trace` takes. The last one names the set.
+    /// The trace files, in the order that `--trace` expects. The last file names the set.
     files: &'static [&'static str],
-    /// The arguments of each `berth bench`.
+    /// The arguments of each `berth bench` run.
     benches: &'static [&'static str],
-    /// It is skipped if none of its files exists.
+    /// An optional set is skipped if none of its files exists.
     optional: bool,
 }
 
@@ -122,7 +124,7 @@ impl Trace {
     }
 }
 
-/// The absolute path of the directory that the arguments name, if it has all required files.
+/// Returns the absolute path of the data directory, after checking that it has all required files.
 fn directory(arguments: &[OsString]) -> Result<PathBuf> {
     let directory = match arguments {
         [option, directory] if option == OPTION => Path::new(directory),
@@ -144,7 +146,8 @@ fn directory(arguments: &[OsString]) -> Result<PathBuf> {
     std::path::absolute(directory).context("cannot find the current directory")
 }
 
-/// The lines of a run that succeeded. Of one that failed, failed checks and scenarios are shown.
+/// Runs berth and parses its JSON lines. Prints any failed checks and scenarios, and returns an
+/// error if berth fails.
 fn json_lines(berth: &mut Command) -> Result<Vec<Value>> {
     let output = berth.output().context("cannot run berth")?;
     let lines = serde_json::Deserializer::from_slice(&output.stdout).into_iter();

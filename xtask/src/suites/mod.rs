@@ -1,7 +1,7 @@
-//! `cargo xtask suites`: the public test suites for Docker's API against an endpoint that is up.
+//! `cargo xtask suites`: runs the public test suites for Docker's API against a running endpoint.
 //!
-//! It prepares images and programs; `tests/suites/run.py` fetches the suites, runs and counts them.
-//! With `--data` it runs the outside data sets instead; see [`data`].
+//! This module prepares images and programs. `tests/suites/run.py` fetches the suites, runs them
+//! and counts the results. With `--data`, the external data sets are run instead; see [`data`].
 
 mod data;
 

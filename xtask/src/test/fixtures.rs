@@ -1,13 +1,13 @@
-//! What tests with guests need beside the code under test, and the variables that name it.
+//! Prepares the fixtures for tests with guests, and the environment variables that point to them.
 //!
-//! | variable | names |
+//! | variable | value |
 //! |---|---|
 //! | `BERTH_ASSETS` | the directory of kernel and initramfs |
 //! | `BERTH_IMAGES` | the directory of image archives |
-//! | `PROMETHEUS`, `PROMTOOL`, `DOCKER_REGISTRY`, `DOCKER_COMPOSE`, `SCHEMATHESIS` | these programs |
+//! | `PROMETHEUS`, `PROMTOOL`, `DOCKER_REGISTRY`, `DOCKER_COMPOSE`, `SCHEMATHESIS` | the paths of these programs |
 //! | `NFS_GANESHA` | the directories of an NFS server's packages |
 //! | `PATH` | a search path with a `docker` client |
-//! | `BERTH_ACCELERATOR` | `tcg` where the processor cannot virtualise, unless the user has set it |
+//! | `BERTH_ACCELERATOR` | `tcg` if the CPU lacks virtualisation support, unless the user has set it |
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -26,7 +26,7 @@ use crate::process::search_path;
 use crate::python;
 use crate::steps::Steps;
 
-/// What `berth up` takes in place of `--accelerator`.
+/// The environment variable equivalent of `berth up --accelerator`.
 const ACCELERATOR: &str = "BERTH_ACCELERATOR";
 
 /// Fills the cache. The programs of [`crate::tools::to_test`] must be installed.
@@ -67,24 +67,25 @@ pub fn prepare(
     ];
     let processor = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     if std::env::var_os(ACCELERATOR).is_none() && !can_virtualise(&processor) {
-        // Else each host of each cell would wait for a guest under KVM to hang.
+        // Otherwise every host of every cell would probe KVM and wait for the probe guest to time
+        // out.
         environment.push((ACCELERATOR.to_owned(), "tcg".into()));
     }
     Ok(environment)
 }
 
-/// Whether Intel's or AMD's flag for that is among those of `/proc/cpuinfo`.
+/// Whether the text of `/proc/cpuinfo` has Intel's or AMD's virtualisation flag.
 fn can_virtualise(processor: &str) -> bool {
     processor.split_whitespace().any(|word| ["vmx", "svm"].contains(&word))
 }
 
-/// A program that only tests run. Its Debian package would start a service, so it is unpacked into
-/// the cache unless the machine already has it.
+/// Paths of programs that only tests run. Their Debian packages would start services, so the
+/// packages are unpacked into the cache unless the programs are already installed.
 struct TestProgram {
     prometheus: PathBuf,
     promtool: PathBuf,
     registry: PathBuf,
-    /// Directories, as in `PATH`.
+    /// The NFS server's package directories, joined like `PATH`.
     nfs_server: OsString,
     path: OsString,
 }
@@ -106,8 +107,8 @@ impl TestProgram {
     }
 }
 
-/// Unpacked packages: that of the server first, then what lets it serve directories, then libraries that a
-/// machine need not have.
+/// Unpacks the NFS server's packages and returns their directories, in this order: the server, its
+/// VFS backend, and libraries that may not be installed.
 fn nfs_server(cache: &Cache, apt: &Apt) -> Result<OsString> {
     let server = "nfs-ganesha";
     let mut names = vec![server.to_owned(), format!("{server}-vfs")];

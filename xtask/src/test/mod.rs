@@ -1,11 +1,13 @@
-//! `cargo xtask test`: lints and tests, real guests included, in one command.
+//! `cargo xtask test`: runs the lints and the tests, including those with real guests.
 //!
-//! Cheap checks come first. [`fixtures`] prepares what guests need, [`parts`] and [`shares`] divide
-//! the tests, and [`runs`] runs them. Clippy runs beside the tests, in the CPU time that they leave idle.
+//! Cheap checks come first. [`fixtures`] prepares the guests' prerequisites, [`parts`] and
+//! [`shares`] divide the tests, and [`runs`] runs them. Clippy runs in parallel with the tests,
+//! using idle CPU time.
 //!
 //! Tests get `BERTH_BIN` (the binary), `BERTH_FUZZ` (seconds for each parser) and `BERTH_TEMPLATES`
-//! (where cells share VM templates). With `--long` they also get `BERTH_LONG=1`. One test gets
-//! `BERTH_PREVIOUS` (the previous release), and one `SEAWEEDFS` (an S3 server).
+//! (the directory in which cells share VM templates). With `--long` they also get `BERTH_LONG=1`.
+//! One test gets `BERTH_PREVIOUS` (the previous release), and another gets `SEAWEEDFS` (an S3
+//! server).
 
 mod fixtures;
 pub mod parts;
@@ -33,7 +35,7 @@ use runs::{Runner, Tests};
 
 type Environment = Vec<(String, OsString)>;
 
-/// How many seeds the part `seeds` runs.
+/// Number of simulator seeds in the part `seeds`.
 const SEEDS: u32 = 10_000;
 const SEE_CARGO: &str = "see Cargo's messages above";
 
@@ -54,7 +56,7 @@ pub fn test(install: bool, options: &TestOptions) -> Result<()> {
     outcome
 }
 
-/// Prints what [`test`] would set, for running single tests by hand.
+/// Prints the environment variables that [`test`] would set, for running single tests by hand.
 pub fn print_environment(install: bool) -> Result<()> {
     let mut steps = Steps::new();
     let workspace = Workspace::find()?;
@@ -88,7 +90,7 @@ fn all(steps: &mut Steps, install: bool, options: &TestOptions) -> Result<()> {
     if is_long {
         environment.push(("BERTH_LONG".to_owned(), "1".into()));
     }
-    // Beside the cells' state directories, so that hard links work.
+    // Use the same file system as the cells' state directories, so that hard links work.
     let templates = tempfile::Builder::new().prefix("berth-templates-").tempdir()?;
     environment.push(("BERTH_TEMPLATES".to_owned(), templates.path().into()));
     let lint = |steps: &mut Steps| {
@@ -122,7 +124,8 @@ fn run_parts(
     while let Some(part) = parts.next() {
         let is_fuzzing = matches!(part.work, Work::Tests(Tests::Parsers { .. }));
         let result = match parts.next_if(|next| is_fuzzing && matches!(next.work, Work::Console)) {
-            // Fuzzing has no timeouts, so it takes the CPU time that the console's tests spend waiting.
+            // Fuzzing has no timeouts, so it can run at low priority while the console's tests
+            // wait.
             Some(console) => {
                 let fuzz = |steps: &mut Steps| {
                     lower_priority(10)?;
@@ -143,8 +146,8 @@ fn lower_priority(increment: i32) -> Result<()> {
     Ok(())
 }
 
-/// Installs programs, then runs `check` and the build. Meanwhile it prepares the fixtures for guests, unless
-/// `images` is `None`.
+/// Installs the required programs, then runs `check` and the build. In parallel, prepares the guest
+/// fixtures unless `images` is `None`.
 fn prepare(
     steps: &mut Steps,
     workspace: &Workspace,

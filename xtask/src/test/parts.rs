@@ -21,7 +21,7 @@ pub enum Work {
     Seeds,
     /// The fuzz tests under libFuzzer.
     Fuzz,
-    /// `guest/examples/real_guest`.
+    /// The guest agent's test cases in `guest/examples/real_guest`.
     AgentCases,
     /// The lints and browser tests of `console`.
     Console,
@@ -42,7 +42,7 @@ const QUICK: &[Part] = &[UNITS, PARSERS];
 pub const ORDINARY: &[Part] = &[UNITS, PARSERS, CONSOLE, tests("cells", "", Tests::OutsideShares)];
 const NAMED: &[Part] = &[tests("tests", "", Tests::Named)];
 
-/// Split a part that takes much more than 40 minutes on two idle cores.
+/// The parts of `--long`. Split a part if it takes much more than 40 minutes on two idle cores.
 pub const LONG: &[Part] = &[
     UNITS,
     Part {
@@ -97,7 +97,7 @@ const fn cells(name: &'static str, about: &'static str, modules: &'static [&'sta
 }
 
 impl Work {
-    /// The images that it loads, or `None` if it needs no fixtures at all.
+    /// The image set that this work needs, or `None` if it needs no fixtures at all.
     pub fn images(self) -> Option<ImageSet> {
         match self {
             Work::Tests(Tests::Units | Tests::Parsers { .. })
@@ -114,7 +114,7 @@ impl Work {
     }
 }
 
-/// The parts that these options ask for, in the order in which they run.
+/// The parts that the options select, in execution order.
 pub fn selected(options: &TestOptions) -> Result<Vec<&'static Part>> {
     let all = match options.length {
         _ if !options.filters.is_empty() => NAMED,
@@ -134,7 +134,7 @@ pub fn selected(options: &TestOptions) -> Result<Vec<&'static Part>> {
     options.parts.iter().map(find).collect()
 }
 
-/// The modules that have a part of the long run to themselves.
+/// The test modules that are explicitly listed in a part of the long run.
 pub fn listed() -> Vec<&'static str> {
     let modules = |part: &Part| match part.work {
         Work::Tests(Tests::Listed(modules)) => modules,

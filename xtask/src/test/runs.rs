@@ -1,6 +1,7 @@
 //! Selects tests, and lists or runs them with cargo-nextest.
 //!
-//! Tests with cells never run beside the others, some of which have timeouts of a second.
+//! Tests with cells never run concurrently with other tests, some of which have one-second
+//! timeouts.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -17,36 +18,37 @@ use crate::cargo::{Profile, Workspace};
 use crate::process::{capture, command, succeed};
 use crate::{nextest, seaweedfs};
 
-/// The test program of `tests/tests`.
+/// The nextest binary id of the end-to-end tests in `tests/tests`.
 const END_TO_END: &str = "berth-tests::whole";
-/// Its modules that need no fixtures.
+/// End-to-end test modules that need no fixtures.
 const LIGHT_MODULES: [&str; 3] = ["tidy::", "manual::", "released_names::"];
 /// Tests of the node that need fixtures.
 const NODE_TESTS: [&str; 3] = ["berth-node::power_cut", "berth-node::real_guest", seaweedfs::TEST];
-/// Passes [`Runner::binaries`] on to the test that lists the tests.
+/// The environment variable that passes [`Runner::binaries`] to the test that lists all tests.
 const BINARIES_VARIABLE: &str = "BERTH_TEST_BINARIES";
-/// Each cell has a dozen processes and its guests.
+/// Maximum number of concurrent cells. Each cell has a dozen processes, plus its guests.
 const CELLS_MAX: usize = 4;
-/// These tests spend two thirds of their time waiting for elections, leases and timeouts.
+/// Unit tests oversubscribe the CPUs, because they spend two thirds of their time waiting for
+/// elections, leases and timeouts.
 const UNIT_TESTS_PER_CPU: usize = 3;
-/// A fuzz test runs for a fixed time, whatever else runs.
+/// Fuzz tests oversubscribe the CPUs, because each runs for a fixed time regardless of load.
 const FUZZ_TESTS_PER_CPU: usize = 4;
 
 /// A selection of `#[test]` functions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Tests {
-    /// All that need no fixtures, other than the fuzz tests.
+    /// All tests that need no fixtures, except the fuzz tests.
     Units,
-    /// The fuzz tests, each for this long.
+    /// The fuzz tests, each running for `seconds`.
     Parsers { seconds: u32 },
-    /// All that need fixtures and are in no share.
+    /// All tests that need fixtures and are in no share.
     OutsideShares,
-    /// All that need fixtures and are in no other part of the long run.
+    /// All tests that need fixtures and are in no other part of the long run.
     OutsideLongParts,
-    /// Each entry is the start of test names in `tests/tests`. An entry that starts with `berth-`
-    /// is another test program, and after a space the name of one test in it.
+    /// Each entry is a prefix of test names in `tests/tests`. An entry that starts with `berth-`
+    /// names another test binary, optionally followed by a space and the name of one test.
     Listed(&'static [&'static str]),
-    /// All that match the user's filters.
+    /// All tests that match the user's filters.
     Named,
 }
 
@@ -92,7 +94,7 @@ pub struct Runner<'a> {
     /// The list of built test programs. With it nextest does not run `cargo test`, which would wait for
     /// Clippy's lock on the target directory.
     binaries: NamedTempFile,
-    /// Substrings of test names; none means all.
+    /// Substrings of the test names to run. Empty means all tests.
     filters: &'a [String],
 }
 
@@ -122,7 +124,7 @@ impl<'a> Runner<'a> {
         succeed(nextest.stdout(std::io::stderr()))
     }
 
-    /// Each test as its program and its name, with a space between them.
+    /// Lists the selected tests as `<binary id> <test name>`.
     pub fn list(&self, tests: Tests) -> Result<BTreeSet<String>> {
         let mut nextest = self.command("list", tests);
         let listing = capture(nextest.arg("--message-format=json"))?;
@@ -156,7 +158,7 @@ mod tests {
     use crate::test::parts::{LONG, ORDINARY, Part, Work};
     use crate::test::shares::SHARES;
 
-    /// These parts must run each of the `missing` tests, and no test twice.
+    /// Asserts that `parts` run each test in `missing` exactly once.
     fn assert_each_runs_once<'a>(
         runner: &Runner<'_>,
         mut missing: BTreeSet<String>,

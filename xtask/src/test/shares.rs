@@ -1,6 +1,8 @@
-//! Divides what `--full` adds to the ordinary run into shares, so that each CI run can take one.
+//! Divides the tests that `--full` adds to the ordinary run into shares (shards), so that each CI
+//! run can take one.
 //!
-//! A test that no share names is in the ordinary run. Keep each share within 20 minutes on two cores.
+//! A test that is in no share belongs to the ordinary run. Keep each share within 20 minutes on two
+//! cores.
 
 use anyhow::{Context, Result};
 
@@ -71,12 +73,12 @@ pub const INTERFACES: &[&str] = &[
     seaweedfs::TEST,
 ];
 
-/// The tests of all shares, as [`Tests::Listed`] names them.
+/// The tests of all shares, in the entry format of [`Tests::Listed`].
 pub fn listed() -> Vec<&'static str> {
     [STORAGE, FLEET, WORKLOADS, INTERFACES].concat()
 }
 
-/// The number of the share for the commit that is checked out, from 1.
+/// The share number, counted from 1, that the hash of `HEAD` selects.
 pub fn of_head(workspace: &Workspace) -> Result<usize> {
     let mut git = command("git");
     let commit = capture(git.args(["rev-parse", "HEAD"]).current_dir(&workspace.root))?;

@@ -1,7 +1,8 @@
-//! Tests of two hosts, each a network namespace, whose kernels send each other frames by vxlan.
+//! Tests of two hosts, each a network namespace, whose kernels exchange frames over VXLAN.
 //!
-//! The link between them is a tap in each, and the test carries every datagram over by hand: so it
-//! sees all that passes. Their switches have no tunnel, so there is no other way.
+//! The link between the hosts is a tap in each namespace. The test copies every datagram from one
+//! tap to the other, so it sees all traffic. The switches have no tunnel, so there is no other
+//! path.
 
 use super::tests::{address, cable, frame, network, next, nic, tap, until, word};
 use super::*;
@@ -16,7 +17,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::os::fd::AsFd as _;
 use std::process::Command;
 
-/// Where the parts of a datagram begin on the link.
+/// Header offsets in a VXLAN datagram on the link.
 const IP: usize = 14;
 const UDP: usize = IP + 20;
 const VXLAN: usize = UDP + 8;
@@ -27,20 +28,21 @@ struct Host {
     namespace: File,
     link: Trunk,
     machines: BTreeMap<char, Trunk>,
-    /// Until it is stopped.
+    /// `None` once the switch is stopped.
     switch: Option<(Arc<Datapath>, Arc<KernelDriver>)>,
 }
 
 impl Host {
-    /// In a new namespace, which this thread stays in.
+    /// Starts a host in a new network namespace. The calling thread stays in that namespace.
     async fn start(number: u8) -> Host {
-        // SAFETY: it is unsafe with the table of files alone, which stays shared.
+        // SAFETY: `unshare` is unsafe only for the file descriptor table, which stays shared.
         #[expect(unsafe_code, reason = "there is no safe call that makes a namespace")]
         unsafe { unshare_unsafe(UnshareFlags::NEWNET) }.unwrap();
         let namespace = File::open("/proc/thread-self/ns/net").unwrap();
         let (link, other) = (Trunk::open("wire").unwrap(), 3 - number);
         for words in [
-            // Left to itself, a kernel sends with its first address, which no other host knows.
+            // A decoy: by default the kernel uses its first address as the source, and no other
+            // host knows this address.
             format!("addr add 192.0.2.10{number}/24 dev wire"),
             format!("addr add 192.0.2.{number}/24 dev wire"),
             format!("link set wire address 02:00:00:00:00:0{number} up"),
@@ -71,7 +73,8 @@ impl Host {
         next(&self.machines[&machine]).await
     }
 
-    /// What it sends next on the link, which has to be this frame in the vxlan of this network.
+    /// Returns the next datagram on the link, and asserts that it is `frame` in a VXLAN header for
+    /// `network`.
     async fn wrapped(&self, network: u8, frame: &[u8]) -> Vec<u8> {
         let sent = next(&self.link).await;
         let (packet, to) = (Ipv4Packet::new_checked(&sent[IP..]).unwrap(), vxlan(3 - self.number));
@@ -84,14 +87,14 @@ impl Host {
         sent
     }
 
-    /// A machine here says something on a network, and the link takes it to the other host.
+    /// Sends a frame from a local VM and forwards the resulting VXLAN datagram to the other host.
     async fn say(&self, machine: char, network: u8, frame: &[u8], other: &Host) {
         self.send(machine, frame);
         other.link.write(&self.wrapped(network, frame).await).unwrap();
     }
 
     async fn until_dropped(&self, reason: &str) {
-        // The kernel tells its counters to those in the namespace.
+        // The kernel's counters can be read only from inside the host's namespace.
         move_into_link_name_space(self.namespace.as_fd(), None).unwrap();
         let (wires, _) = self.switch.as_ref().unwrap();
         let is_dropped = || wires.counts().dropped.get(reason).is_some_and(|count| *count > 0);
@@ -99,7 +102,7 @@ impl Host {
     }
 }
 
-/// With their hosts. Networks 7 and 8 have the same addresses, and so the same MACs.
+/// The name, host and NICs of each VM. Networks 7 and 8 use the same IP and MAC addresses.
 fn machines() -> [(char, u8, Vec<Nic>); 5] {
     [
         ('a', 1, vec![nic(7, 2, 0)]),
@@ -114,7 +117,7 @@ fn switch(host: u8) -> SwitchAddress {
     SwitchAddress { address: ([192, 0, 2, host], 7950).into(), key: [host; 32] }
 }
 
-/// Each has a port of its own.
+/// The VXLAN endpoint of a host. Each host uses a different port.
 fn vxlan(host: u8) -> SocketAddr {
     SocketAddr::new(switch(host).address.ip(), 7150 + u16::from(host))
 }
@@ -142,7 +145,7 @@ fn state(own: u8) -> NetworkState {
     state
 }
 
-/// From 10.0.0.`from` to 10.0.0.`to`, as large as a network allows.
+/// An MTU-sized frame from 10.0.0.`from` to 10.0.0.`to`.
 fn full(from: u8, to: u8, mark: u8) -> Vec<u8> {
     let mut frame = frame(from, mac_of(address(to)), mark);
     frame.resize(IP + usize::from(MTU), mark);
@@ -152,7 +155,8 @@ fn full(from: u8, to: u8, mark: u8) -> Vec<u8> {
     frame
 }
 
-/// Who gets what is not for it fails at the next frame that is: each has a mark of its own.
+/// Each step uses a different marker byte, so a misdelivered frame fails the receiver's next
+/// assertion.
 #[actix_rt::test]
 async fn frames_go_by_vxlan_and_come_out_on_their_network_alone() {
     if !is_alone(module_path!(), "frames_go_by_vxlan_and_come_out_on_their_network_alone") {
@@ -166,17 +170,17 @@ async fn frames_go_by_vxlan_and_come_out_on_their_network_alone() {
         assert_eq!(one.heard(near).await, full(4, 2, mark));
     }
 
-    // What is for one on the other network does not leave its host.
+    // A frame for an address on the other network is dropped on the sender's host.
     one.send('a', &full(2, 6, 4));
     one.until_dropped("receiver").await;
     one.say('c', 8, &full(2, 6, 5), &two).await;
     assert_eq!(two.heard('e').await, full(2, 6, 5));
 
-    // A second NIC has no tap: there the switch goes the last step.
+    // A second NIC has no tap, so the switch does the final delivery.
     one.say('a', 7, &full(2, 5, 6), &two).await;
     assert_eq!(two.heard('e').await, fabric::tagged(&full(2, 5, 6), 1));
 
-    // Who is no host of the cell is not heard.
+    // Datagrams from an address outside the cell are dropped.
     one.send('a', &full(2, 4, 7));
     let mut forged = one.wrapped(7, &full(2, 4, 7)).await;
     let mut packet = Ipv4Packet::new_unchecked(&mut forged[IP..]);
@@ -186,7 +190,7 @@ async fn frames_go_by_vxlan_and_come_out_on_their_network_alone() {
     two.link.write(&forged).unwrap();
     two.until_dropped("mac").await;
 
-    // It takes no process of ours.
+    // The kernel keeps forwarding after both switches have stopped.
     drop((one.switch.take(), two.switch.take()));
     for (near, far, network, mark) in [('a', 'b', 7, 8), ('c', 'd', 8, 9)] {
         one.say(near, network, &full(2, 4, mark), &two).await;

@@ -14,7 +14,8 @@ pub struct Coalesced {
     /// `None` if the frame is not plain TCP data.
     layout: Option<Layout>,
     first_length: usize,
-    /// Derived from the segments' checksums, so that a damaged payload stays detectable.
+    /// The payload's ones' complement sum. It is derived from the segments' checksums, so a damaged
+    /// payload stays detectable.
     payload_sum: u16,
 }
 
@@ -62,7 +63,8 @@ impl Coalesced {
         continues
     }
 
-    /// The frame behind a `virtio_net_hdr`, which tells the receiver how to segment it again.
+    /// Returns the frame prefixed with a `virtio_net_hdr`, from which the receiver can segment it
+    /// again.
     pub fn with_vnet_header(&mut self) -> &[u8] {
         if let Some(layout) = self.merged() {
             let (header, frame) = self.bytes.split_at_mut(VNET_HEADER);
@@ -78,8 +80,9 @@ impl Coalesced {
         &self.bytes
     }
 
-    /// The frame for a NIC without offloads. It may exceed the MTU, so it loses the flag "don't
-    /// fragment": a guest that routes it must fragment it. IPv6 routers cannot do that.
+    /// Returns the frame for a NIC without offloads. The frame may exceed the MTU, so the "don't
+    /// fragment" flag is cleared: a guest that routes it must fragment it. IPv6 routers cannot do
+    /// that.
     pub fn plain(&mut self) -> &[u8] {
         let merged = self.merged();
         let frame = &mut self.bytes[VNET_HEADER..];
@@ -114,7 +117,8 @@ fn headers_sum(layout: Layout, frame: &[u8]) -> u16 {
     add(layout.pseudo_header_sum(frame), sum(&frame[layout.tcp..layout.payload]))
 }
 
-/// Compares all but lengths, IPv4 IDs, checksums, sequence numbers and TCP flags.
+/// Compares the headers of two frames, except for lengths, IPv4 IDs, checksums, sequence numbers
+/// and TCP flags.
 fn have_same_headers(layout: Layout, one: &[u8], other: &[u8]) -> bool {
     let Layout { is_ipv4, ip, tcp, payload } = layout;
     [

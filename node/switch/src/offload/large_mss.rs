@@ -7,12 +7,14 @@
 use super::{CHECKSUM, FLAGS, Layout, add, be16, set16, sum};
 
 const SYN: u8 = 0x02;
-/// A guest needs contiguous memory for each segment. This fits four pages.
+/// Largest TCP payload per segment. A guest needs contiguous memory for each segment, and this size
+/// fits four pages.
 const PAYLOAD_MAX: u16 = 15_000;
 /// The lengths of the IPv4 and TCP headers, and of the timestamp option.
 const HEADERS: u16 = 40;
 const TIMESTAMPS: u16 = 12;
-/// With a smaller MTU, one segment would become a long burst of packets.
+/// Smallest MTU for which the MSS is raised. Below it, one segment would become a long burst of
+/// packets.
 const MTU_MIN: u16 = 576;
 
 /// Raises the MSS of an IPv4 SYN whose sender accepts packets of `mtu`. Other frames are unchanged.
@@ -22,7 +24,8 @@ pub fn raise_mss(frame: &mut [u8], mtu: u16) {
     let options = &mut frame[tcp + 20..payload];
     let is_full = |at: &usize| mtu >= MTU_MIN && be16(options, *at) >= mtu - HEADERS;
     let Some(at) = find_mss(options).filter(is_full) else { return };
-    // Only full packets can be merged again for the receiver.
+    // Use a multiple of the packet payload size, because only full packets can be merged again for
+    // the receiver.
     let piece = mtu - HEADERS - TIMESTAMPS;
     let before = sum(options);
     set16(options, at, PAYLOAD_MAX / piece * piece + TIMESTAMPS);

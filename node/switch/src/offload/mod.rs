@@ -18,13 +18,13 @@ pub use segment::{
     fill_tcp_checksum, fit, is_tcp_for_gateway, segment, segment_tcp, without_vnet_header,
 };
 
-/// The length of a `virtio_net_hdr`. Its numbers are little-endian.
+/// The length of a `virtio_net_hdr`, whose fields are little-endian.
 const VNET_HEADER: usize = 10;
 /// The longest read from a tap: the header, a tagged Ethernet header and an IPv6 packet.
 pub const READ_MAX: usize = VNET_HEADER + 18 + 40 + u16::MAX as usize;
 /// After this many frames, a reader yields to their receivers and to other readers.
 pub const FRAMES_PER_TURN: usize = 32;
-/// Values of the header's fields `flags` and `gso_type`.
+/// Values of the `flags` and `gso_type` fields of a `virtio_net_hdr`.
 const NEEDS_CHECKSUM: u8 = 1;
 const GSO_NONE: u8 = 0;
 const GSO_TCP4: u8 = 1;

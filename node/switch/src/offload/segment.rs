@@ -46,7 +46,8 @@ pub fn is_tcp_for_gateway(frame: &[u8]) -> bool {
     frame.starts_with(&GATEWAY_MAC) && Layout::of(frame, None).is_some_and(|it| it.ip == 14)
 }
 
-/// The frame behind a `virtio_net_hdr`, and its segment size if it is to be segmented.
+/// Strips the `virtio_net_hdr`. Returns the frame, and the segment size if the header requests
+/// segmentation.
 pub fn without_vnet_header(read: &[u8]) -> Option<(&[u8], Option<usize>)> {
     let (header, frame) = read.split_first_chunk::<VNET_HEADER>()?;
     Some((frame, (header[1] != GSO_NONE).then(|| be16(header, 4).swap_bytes().into())))
@@ -111,7 +112,8 @@ fn split(
     Ok(())
 }
 
-/// The checksum field holds the sum of the pseudo-header.
+/// Completes a partial checksum. On entry, the checksum field must hold the sum of the
+/// pseudo-header.
 fn complete_checksum(frame: &mut [u8], start: usize, offset: usize) {
     let checksum = !sum(&frame[start..]);
     // In UDP, zero means that there is no checksum.

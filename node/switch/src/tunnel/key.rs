@@ -9,7 +9,7 @@ use std::path::Path;
 
 const FILE: &str = "switch.key";
 
-/// Errors name the file.
+/// Loads the private key, or generates it if the file is missing. Errors include the file's path.
 pub fn load_or_make(directory: &Path) -> io::Result<StaticSecret> {
     let path = directory.join(FILE);
     let loaded = match fs::read_to_string(&path) {

@@ -36,13 +36,14 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
-/// More than any datagram of ours: a frame has at most 1,414 bytes.
+/// Size of a datagram buffer. It exceeds any valid datagram, because a frame has at most 1,414
+/// bytes.
 const ROOM: usize = 2048;
-/// In front of each frame: what the library takes for the head of an IPv4 packet.
+/// Length of the header before each frame. The WireGuard library parses it as an IPv4 header.
 const HEAD: usize = 20;
-/// What encryption adds.
+/// Bytes that encryption adds to a packet.
 const SEAL: usize = 32;
-/// The library counts its timers in quarters of a second.
+/// Timer interval. The WireGuard library counts its timers in quarters of a second.
 const BEAT: Duration = Duration::from_millis(250);
 /// Handshake initiations per second, from all senders. Above this rate, a sender must prove that it
 /// receives responses. Each initiation costs a quarter of a millisecond.
@@ -60,7 +61,8 @@ pub struct Tunnel {
 }
 
 impl Tunnel {
-    /// Makes the key `<state_directory>/switch.key` (0600) if there is none.
+    /// Binds the tunnel's socket. Creates the key `<state_directory>/switch.key` (mode 0600) if it
+    /// is missing.
     pub async fn open(address: SocketAddr, state_directory: &Path) -> io::Result<Arc<Tunnel>> {
         let secret = key::load_or_make(state_directory)?;
         let public = PublicKey::from(&secret);
@@ -80,13 +82,13 @@ impl Tunnel {
         self.own
     }
 
-    /// Nobody else is heard or spoken to.
+    /// Sets the allowed peers. No traffic is sent to or accepted from any other switch.
     pub fn know(&self, others: BTreeSet<SwitchAddress>) {
         let others = others.into_iter().filter(|other| other.key != self.own.key).collect();
         self.peers().follow(others);
     }
 
-    /// What is sent before the two have a session waits for it, up to 256 frames.
+    /// Sends a frame to a peer. Until the handshake completes, up to 256 frames are queued.
     pub fn send(&self, to: &SwitchAddress, network: NetworkId, frame: &[u8]) {
         let Some(packet) = wrap(network, frame) else { return };
         let mut room = [0; ROOM];
@@ -96,7 +98,7 @@ impl Tunnel {
         }
     }
 
-    /// The next frame, who sent it, and the first bytes of its network's id. May be dropped while it waits.
+    /// Returns the sender, the first 16 bytes of the network id, and the frame. Cancellation-safe.
     pub async fn receive(&self) -> (SwitchAddress, [u8; 16], Vec<u8>) {
         loop {
             match self.socket.receive().await {
@@ -120,7 +122,8 @@ impl Tunnel {
         from: SocketAddr,
         datagram: &[u8],
     ) -> Option<(SwitchAddress, [u8; 16], Vec<u8>)> {
-        // The upper three bytes are ours, the lowest counts sessions.
+        // The upper three bytes of a session index identify the peer, and the lowest byte counts
+        // its sessions.
         let number = |index: u32| index >> 8;
         let packet = Tunn::parse_incoming_packet(datagram).ok()?;
         let greets = matches!(packet, Packet::HandshakeInit(_));
@@ -155,7 +158,7 @@ impl Tunnel {
             // The initiator sends the first message of the new session.
             return None;
         }
-        // There may be a session now, and frames that waited for it.
+        // A handshake may have just completed, so send any queued frames.
         while let waiting @ TunnResult::WriteToNetwork(_) =
             peer.tunnel.decapsulate(None, &[], &mut room)
         {
@@ -176,7 +179,8 @@ impl Tunnel {
         self.transmit(peer.at, greeting);
     }
 
-    /// The key of who sent a first message. It proves that it knows ours before it costs us anything.
+    /// Returns the public key of the sender of a handshake initiation. The sender must prove that
+    /// it knows our public key before any expensive work is done.
     fn caller(&self, from: SocketAddr, datagram: &[u8]) -> Option<[u8; 32]> {
         let mut room = [0; ROOM];
         match self.gate.verify_packet(Some(from.ip()), datagram, &mut room) {
@@ -226,7 +230,7 @@ async fn beat(tunnel: Weak<Tunnel>) {
     }
 }
 
-/// `None` if it is longer than any frame that a switch takes.
+/// Prepends the tunnel header. Returns `None` if the frame is too long for a datagram.
 fn wrap(network: NetworkId, frame: &[u8]) -> Option<Vec<u8>> {
     let length = HEAD + frame.len();
     if length > ROOM - SEAL {

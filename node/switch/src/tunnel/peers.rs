@@ -7,14 +7,15 @@ use boringtun::x25519::{PublicKey, StaticSecret};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
-/// Numbers have three bytes: the fourth of an index counts the sessions of one peer.
+/// Peer numbers have three bytes. The fourth byte of a session index counts the sessions of one
+/// peer.
 const NUMBERS: u32 = 1 << 24;
 
 pub struct Peers {
     secret: StaticSecret,
-    /// Who may be spoken with, by key.
+    /// The allowed peers, by public key.
     known: BTreeMap<[u8; 32], SwitchAddress>,
-    /// The same by where they are.
+    /// The public keys of the allowed peers, by socket address.
     places: BTreeMap<SocketAddr, [u8; 32]>,
     peers: BTreeMap<u32, Peer>,
     numbers: BTreeMap<[u8; 32], u32>,
@@ -22,19 +23,21 @@ pub struct Peers {
 }
 
 pub struct Peer {
-    /// Where it is spoken to, wherever its messages seem to come from.
+    /// Messages are always sent to this address, regardless of the source address of received
+    /// messages.
     pub at: SwitchAddress,
     pub tunnel: Tunn,
 }
 
 impl Peers {
-    /// Of nobody yet.
+    /// Creates an empty peer table.
     pub fn new(secret: StaticSecret) -> Peers {
         let (known, places) = (BTreeMap::new(), BTreeMap::new());
         Peers { secret, known, places, peers: BTreeMap::new(), numbers: BTreeMap::new(), last: 0 }
     }
 
-    /// Has sessions with `others` and nobody else, once one is needed.
+    /// Sets the allowed peers and drops the sessions of all other peers. New sessions are created
+    /// on demand.
     pub fn follow(&mut self, others: BTreeSet<SwitchAddress>) {
         self.places = others.iter().map(|other| (other.address, other.key)).collect();
         self.known = others.into_iter().map(|other| (other.key, other)).collect();
@@ -49,7 +52,7 @@ impl Peers {
         self.numbers.retain(|key, _| known.contains_key(key));
     }
 
-    /// `None` if it is none of those who are known.
+    /// Returns the peer with this public key, or `None` if the peer is not allowed.
     pub fn with_key(&mut self, key: &[u8; 32]) -> Option<&mut Peer> {
         let at = *self.known.get(key)?;
         let number = match self.numbers.get(key) {
@@ -59,7 +62,7 @@ impl Peers {
         self.peers.get_mut(&number)
     }
 
-    /// Who is known to be there.
+    /// Returns the allowed peer at this socket address.
     pub fn at(&mut self, place: SocketAddr) -> Option<&mut Peer> {
         let key = *self.places.get(&place)?;
         self.with_key(&key)

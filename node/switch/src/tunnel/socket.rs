@@ -20,7 +20,8 @@ use tokio::net::UdpSocket;
 /// The kernel's limits for one send.
 const SEGMENTS_MAX: usize = 64;
 const BATCH_MAX: usize = 65_507;
-/// Holds the bursts of many hosts. Without privileges, `net.core.rmem_max` and `wmem_max` cap it.
+/// Socket buffer size, enough for bursts from many hosts. Without privileges, `net.core.rmem_max`
+/// and `wmem_max` cap it.
 const SOCKET_BUFFER: usize = 4 << 20;
 
 pub struct BatchSocket {
@@ -55,7 +56,7 @@ impl BatchSocket {
         self.socket.local_addr()
     }
 
-    /// Never waits. `datagram` must not be empty.
+    /// Queues a datagram without blocking. `datagram` must not be empty.
     pub fn send(self: &Arc<Self>, datagram: &[u8], peer: SocketAddr) {
         if let Some(batch) = &mut *lock(&self.outgoing)
             && batch.peer == peer

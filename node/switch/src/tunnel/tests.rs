@@ -10,7 +10,7 @@ async fn open(directory: &Path) -> Arc<Tunnel> {
     Tunnel::open(([127, 0, 0, 1], 0).into(), directory).await.unwrap()
 }
 
-/// Sends, and answers what the other one hears next.
+/// Sends a frame, and returns the next frame that `to` receives, with its sender.
 async fn deliver(from: &Tunnel, to: &Tunnel, frame: &[u8]) -> (SwitchAddress, Vec<u8>) {
     from.send(&to.own(), NETWORK, frame);
     let hearing = async {
@@ -81,7 +81,7 @@ async fn a_switch_that_lost_its_sessions_is_reached_by_those_who_did_not() {
             }
         }
     };
-    // The library would notice by itself, but only after fifteen seconds of silence.
+    // The WireGuard library would recover by itself, but only after fifteen seconds of silence.
     let heard = tokio::time::timeout(QUIET, hearing).await.expect("it greets who speaks to it");
     assert_eq!(heard, b"after");
 }
@@ -98,7 +98,7 @@ async fn there_are_sessions_only_with_those_to_whom_something_is_said() {
     assert_eq!(host.peers().all().count(), 0);
     host.send(&others[7], NETWORK, b"frame");
     assert_eq!(host.peers().all().count(), 1);
-    // A greeting, for the frame waits.
+    // The datagram is a handshake initiation (148 bytes). The frame is still queued.
     let heard = tokio::time::timeout(WAIT_TIMEOUT, silent.recv(&mut [0; ROOM])).await;
     assert_eq!(heard.unwrap().unwrap(), 148);
 }
