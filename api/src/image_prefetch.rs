@@ -1,10 +1,10 @@
 //! Image prefetch. Before a container VM is created or started on a datastore, its image is copied
-//! there if the hosts of that datastore cannot read it.
+//! there if the hosts of that datastore cannot read the image.
 //!
 //! ```text
-//!  create ─► where would it go, regardless of images? ─┐
-//!  start ──► where its delta is ───────────────────────┴► can all hosts there read the image?
-//!                                             no: a node copies it ─► recorded ─► normal planning
+//!  create ─► the best datastore, ignoring images ─┐
+//!  start ──► the datastore of the delta disk ─────┴► can all hosts there read the image?
+//!                                        no: a node copies it ─► recorded ─► normal planning
 //! ```
 //!
 //! Guarantees: placement is not limited to the hosts that first received an image. A failed copy is
@@ -25,7 +25,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 const SUBMIT_DEADLINE: Duration = Duration::from_secs(10);
-/// How often a record is written anew that others changed meanwhile.
+/// Maximum number of attempts to update an image record that is being modified concurrently.
 const TRIES: usize = 5;
 
 /// Copies images to the datastores that need them.
@@ -50,7 +50,8 @@ enum PrefetchError {
 }
 
 impl ImagePrefetcher<'_> {
-    /// Before a container VM is made: `ask` is that for its datastore.
+    /// Prefetches the image for a container VM that is about to be created. `query` is the
+    /// placement query for the VM's datastore.
     pub async fn before_create(&self, fleet: &Fleet, image: &Image, ask: &PlacementQuery<'_>) {
         if !is_everywhere(fleet, image)
             && let Some(datastore) =
@@ -60,7 +61,8 @@ impl ImagePrefetcher<'_> {
         }
     }
 
-    /// Before one is started whose delta lies on `datastore`. Its failover clusters get the image too.
+    /// Prefetches the image for a container VM that is about to start and whose delta disk is on
+    /// `datastore`. Also copies the image to the failover clusters.
     pub async fn before_start(&self, fleet: &Fleet, image: &Image, datastore: DatastoreId) {
         if is_everywhere(fleet, image) {
             return;
@@ -93,7 +95,8 @@ impl ImagePrefetcher<'_> {
         let reaches = |host: &&Host| host.facts.datastores.contains_key(&to);
         let source = sources().find(|(host, _)| reaches(host)).or_else(|| sources().next());
         let (source, from) = source.ok_or(PrefetchError::Unavailable)?;
-        // Requests for the same image and datastore choose the same host, which copies it once.
+        // Requests for the same image and datastore choose the same host, which copies the image
+        // once.
         let target = if reaches(&source) { Some(source) } else { connected(fleet).find(reaches) };
         let order = ImageTransferOrder {
             image: image.id,
@@ -110,7 +113,8 @@ impl ImagePrefetcher<'_> {
         self.record(image, to).await
     }
 
-    /// Unless it was removed meanwhile, which a record would undo.
+    /// Records that the image is on datastore `to`. Skips an image that was removed meanwhile,
+    /// because recording would restore it.
     async fn record(&self, image: &Image, to: DatastoreId) -> Result<(), PrefetchError> {
         let (id, owner) = (image.id, image.meta.endpoint);
         for _ in 0..TRIES {
@@ -170,8 +174,9 @@ impl ImagePrefetcher<'_> {
     }
 }
 
-/// A datastore in each failover cluster of the clusters at `datastore`, unless a host there can read
-/// the image already. It is the one that most hosts reach.
+/// Returns one datastore for each failover cluster of the clusters that reach `datastore`, choosing
+/// the datastore that the most hosts reach. Skips clusters in which a host can already read the
+/// image.
 fn failover_datastores(
     fleet: &Fleet,
     image: &Image,
@@ -190,7 +195,8 @@ fn failover_datastores(
     targets.filter(lacks_image).filter_map(widest).collect()
 }
 
-/// Whether every host reaches one datastore that has it: the usual case, told without a look at hosts.
+/// Whether the image is on a datastore that every host reaches. This is the usual case, and the
+/// check does not iterate over hosts.
 fn is_everywhere(fleet: &Fleet, image: &Image) -> bool {
     let hosts = fleet.hosts().len();
     let mut stores = image.datastores.iter().filter_map(|id| fleet.datastore(*id));
@@ -205,7 +211,7 @@ fn is_missing(fleet: &Fleet, image: &Image, datastore: DatastoreId) -> bool {
         && hosts.any(|host| datastore_with_image(host, image).is_none())
 }
 
-/// A datastore that the host reaches and that has the image.
+/// Returns a datastore that the host reaches and that holds the image.
 fn datastore_with_image(host: &Host, image: &Image) -> Option<DatastoreId> {
     image.datastores.iter().find(|id| host.facts.datastores.contains_key(*id)).copied()
 }

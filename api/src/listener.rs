@@ -9,11 +9,12 @@ use tokio::task::JoinHandle;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Listener {
     pub address: SocketAddr,
-    /// Speak TLS, and demand a token or a certificate. Beyond loopback it must be set.
+    /// Whether to serve TLS and require a token or a certificate. Must be set for non-loopback
+    /// addresses.
     pub tls: bool,
 }
 
-/// Why an API does not serve.
+/// An error that prevents an API from serving.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
     #[error(
@@ -45,7 +46,8 @@ impl Listener {
     }
 }
 
-/// An API that serves. Dropped, it goes on serving until the runtime ends.
+/// Handle to a running API server. If the handle is dropped, the server keeps running until the
+/// runtime ends.
 #[derive(Debug)]
 pub struct Serving {
     address: SocketAddr,
@@ -62,12 +64,13 @@ impl Serving {
         Self { address, stop, task }
     }
 
-    /// Where it listens, the port filled in if it was 0.
+    /// Returns the listening address, with the assigned port if port 0 was requested.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Stops listening and cuts what is open: a client hears an error rather than a false end.
+    /// Stops listening and aborts open connections, so that clients see an error instead of a clean
+    /// end of stream.
     pub async fn shutdown(self) {
         self.stop.send_replace(true);
         if let Err(error) = self.task.await
@@ -78,7 +81,7 @@ impl Serving {
     }
 }
 
-/// Resolves once `stop` says so, or its sender is gone... which it never is while it serves.
+/// Resolves when `stop` becomes true. Never resolves if the sender is dropped first.
 pub(crate) async fn stopped(mut stop: watch::Receiver<bool>) {
     if stop.wait_for(|stopped| *stopped).await.is_err() {
         std::future::pending::<()>().await;

@@ -1,8 +1,9 @@
 //! Determines from the fleet whether a request has succeeded or failed.
 //!
-//! Each check is a function of a fleet that returns `None` while the outcome is open. [`settled`]
-//! evaluates it on every new fleet. A state that began and ended between two fleets is inferred
-//! from the records that it left (epoch, last exit, removed containers), or is reported as unseen.
+//! Each check is a function of a fleet that returns `None` while the outcome is undecided.
+//! [`settled`] evaluates a check on every new fleet. A state that began and ended between two
+//! fleets is inferred from the records that it left (epoch, last exit, removed containers), or is
+//! reported as unseen.
 
 use berth_model::availability::Finding;
 use berth_model::{
@@ -18,8 +19,8 @@ use tokio::sync::watch;
 #[error("this scheduler is shutting down; retry on another scheduler")]
 pub struct SchedulerStopping;
 
-/// Asks `question` of the newest fleet and of each that comes, until it is answered. Fleets older
-/// than `index` are passed over: a replica that lags would answer for a time before the request.
+/// Evaluates `check` on the current fleet and on each new fleet until it returns `Some`. Skips
+/// fleets older than `index`, because a lagging replica would report the state before the request.
 pub async fn settled<T>(
     fleets: &mut watch::Receiver<Arc<Fleet>>,
     index: u64,
@@ -36,8 +37,8 @@ pub async fn settled<T>(
     }
 }
 
-/// The message of a rejection, with the name of its container VM, host or cluster in place of the
-/// id. The id remains if the fleet does not have the object.
+/// Formats a rejection with the name of its container VM, host or cluster instead of the ID. Keeps
+/// the ID if the fleet does not have the object.
 pub fn rejection_message(fleet: &Fleet, rejection: &Rejection) -> String {
     let message = rejection.to_string();
     match id_and_name(fleet, rejection) {
@@ -71,7 +72,7 @@ fn id_and_name<'a>(fleet: &'a Fleet, rejection: &Rejection) -> Option<(String, &
 pub enum CreateOutcome {
     Placed,
     Refused(Explanation),
-    /// It was removed meanwhile.
+    /// The container was removed before it was placed.
     Removed,
 }
 
@@ -94,25 +95,26 @@ pub fn created(fleet: &Fleet, id: ContainerId) -> Option<CreateOutcome> {
 /// The outcome of a container start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StartOutcome {
-    /// The process runs, or has run.
+    /// The process is running or has run.
     Ran,
     Refused(Explanation),
     /// The process never ran.
     Failed(Exit),
-    /// It was stopped before it started.
+    /// The container was stopped before it started.
     TakenBack,
     Removed,
 }
 
-/// `index` is that of the command that asked for the start, `before` the epoch that the container VM had
-/// then, if that is known.
+/// Returns the outcome of a start, or `None` while it is undecided. `index` is the log index of the
+/// start command, and `before` is the container VM's epoch at that time, if known.
 pub fn started(
     fleet: &Fleet,
     id: ContainerId,
     index: u64,
     before: Option<Epoch>,
 ) -> Option<StartOutcome> {
-    // An error does not tell: a process that ran may have one, too, such as of its disk.
+    // An exit error alone does not prove a failed start: a process that ran can also end with an
+    // error, such as a disk failure.
     let by_exit = |exit: &Exit| {
         let ran = exit.error.is_empty() || has_run_since(fleet, id, index);
         if ran { StartOutcome::Ran } else { StartOutcome::Failed(exit.clone()) }
@@ -121,7 +123,7 @@ pub fn started(
         let exit = fleet.departed(id).and_then(|departed| departed.exit.as_ref());
         return Some(exit.map_or(StartOutcome::Removed, by_exit));
     };
-    // It has run, and its restart policy brought more.
+    // The container has run, and its restart policy has restarted it since.
     if vm.restarts.count > 0 {
         return Some(StartOutcome::Ran);
     }
@@ -143,7 +145,8 @@ pub fn started(
     }
 }
 
-/// A container cannot start if no host takes the file server of one of its shared volumes.
+/// Returns a refusal if no host can run the file server of one of the container's shared volumes,
+/// which blocks the start.
 fn refused_file_server(fleet: &Fleet, vm: &ContainerVm) -> Option<StartOutcome> {
     fleet.file_servers_of(vm).find_map(|server| {
         let (VmState::Pending { refused } | VmState::Waiting { refused, .. }) = &server.state
@@ -154,7 +157,7 @@ fn refused_file_server(fleet: &Fleet, vm: &ContainerVm) -> Option<StartOutcome> 
     })
 }
 
-/// Whether its process began to run after `index`, as far as events are kept.
+/// Whether the retained events show that the container's process started running after `index`.
 fn has_run_since(fleet: &Fleet, id: ContainerId, index: u64) -> bool {
     let is_running = |state: u8| VmState::NAMES.get(usize::from(state)) == Some(&"running");
     let began = |event: &Event| {
@@ -164,7 +167,7 @@ fn has_run_since(fleet: &Fleet, id: ContainerId, index: u64) -> bool {
     fleet.events_after(index).is_ok_and(|mut events| events.any(began))
 }
 
-/// Whether a process runs or is about to.
+/// Whether the container VM is starting or running.
 pub fn is_up(state: &VmState) -> bool {
     match state {
         VmState::Starting { .. } | VmState::Running { .. } => true,
@@ -176,21 +179,22 @@ pub fn is_up(state: &VmState) -> bool {
     }
 }
 
-/// The additional time that a run with a writable volume may take to end: for its process to exit,
-/// and then for the flush.
+/// Returns the additional time that a run with a writable volume may take to end: time for the
+/// process to exit, plus time for the flush.
 pub fn flush_time(vm: &ContainerVm) -> std::time::Duration {
     let seconds = if vm.spec.writes_volume() { 2 * berth_model::guest::FLUSH_SECONDS } else { 0 };
     std::time::Duration::from_secs(seconds)
 }
 
-/// Answered once the run that a stop was for has ended. A run without a stop order is a later one.
+/// Returns `Some` once the run targeted by a stop has ended. A run without a stop order must be a
+/// later run.
 pub fn stopped(fleet: &Fleet, id: ContainerId) -> Option<()> {
     let is_stopping = fleet.container(id).is_some_and(|vm| vm.state.is_stopping());
     (!is_stopping).then_some(())
 }
 
-/// Answered, with the host's name, once the container VM is on a host that is dead or unreachable, and no
-/// failover will end that. With `with_file_servers`, the same holds for the file servers that it needs.
+/// Returns the host's name once the container VM is on a dead or unreachable host and will not fail
+/// over. With `with_file_servers`, also checks the file servers that the VM needs.
 pub fn stranded(fleet: &Fleet, id: ContainerId, with_file_servers: bool) -> Option<String> {
     let vm = fleet.container(id)?;
     let servers = fleet.file_servers_of(vm).filter(|_| with_file_servers);
@@ -205,7 +209,8 @@ pub fn stranded(fleet: &Fleet, id: ContainerId, with_file_servers: bool) -> Opti
     })
 }
 
-/// Answered once what was removed holds nothing on a host that could let go of it.
+/// Returns `Some` once a removed container VM holds no resources on a host, or its host is
+/// unresponsive and cannot release them.
 pub fn released(fleet: &Fleet, id: ContainerId) -> Option<()> {
     let Some((host, _)) = fleet.container(id).and_then(|vm| vm.state.charged()) else {
         return Some(());
@@ -215,12 +220,13 @@ pub fn released(fleet: &Fleet, id: ContainerId) -> Option<()> {
     silent.then_some(())
 }
 
-/// The condition that a wait is for.
+/// The event that `docker wait` waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WaitCondition {
-    /// The end of this run.
+    /// The end of the run with this epoch.
     Run(Epoch),
-    /// The end of this run, which a restart policy is to bring, or that it does not come.
+    /// The end of the run with this epoch, which a restart policy has yet to start, or the
+    /// cancellation of that restart.
     Restart(Epoch),
     Removal,
 }
@@ -229,9 +235,9 @@ pub enum WaitCondition {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WaitResult {
     Exit(Exit),
-    /// It went without a run.
+    /// The container never ran, so there is no exit status.
     NeverRan,
-    /// It ended, but how was not seen.
+    /// The run ended, but its exit status was not observed.
     Unseen,
 }
 
@@ -269,7 +275,8 @@ pub fn ended(fleet: &Fleet, id: ContainerId, awaited: WaitCondition) -> Option<W
     }
 }
 
-/// How the latest run ended, unless it goes on.
+/// Returns the exit status of the latest run, or `None` if no run has ended or a run is in
+/// progress.
 pub fn last_exit(vm: &ContainerVm) -> Option<&Exit> {
     match &vm.state {
         VmState::Exited { exit, .. } => Some(exit),

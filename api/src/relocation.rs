@@ -1,10 +1,10 @@
-//! Before a container VM's first start, moves it to a cluster that can run it, and copies its image
-//! there. `placement::relocation` chooses the cluster.
+//! Before a container VM's first start, moves the VM to a cluster that can run it, and copies its
+//! image there. `placement::relocation` chooses the cluster.
 //!
 //! ```text
 //!  start ─► is another cluster necessary or better? ─► copy the image ─► Relocate ─► planner
 //!                 ▲                                                                    │
-//!                 └─────────────────── refused: concurrent starts took the room ◄──────┘
+//!                 └─────────────── refused: concurrent starts took the capacity ◄──────┘
 //! ```
 //!
 //! A failure is only logged. The planner then explains why the container VM cannot start.
@@ -20,13 +20,13 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::OwnedMutexGuard;
 
-/// Relocations of one start after refusals.
+/// Maximum number of relocations that one start attempts after placement refusals.
 const RETRIES_MAX: usize = 8;
-/// The longest time for which a start keeps its turn while the planner decides.
+/// Maximum time for which a start holds its [`StartTurn`] while the planner decides.
 const TURN_MAX: Duration = Duration::from_secs(10);
 
-/// Held until the container VM is placed, if a rule counts it by cluster. The endpoint's next such
-/// start then sees where it is.
+/// A per-endpoint lock, held until the container VM is placed if a cluster-scoped rule applies to
+/// the VM. The endpoint's next such start then sees that placement.
 #[derive(Default)]
 pub struct StartTurn(Option<OwnedMutexGuard<()>>);
 
@@ -60,7 +60,8 @@ impl ImagePrefetcher<'_> {
         StartTurn(turn)
     }
 
-    /// Waits for the outcome of the start at `index`. After a refusal, it tries other clusters.
+    /// Waits for the outcome of the start command at `index`. After a refusal, tries other
+    /// clusters.
     pub async fn await_start(
         &self,
         id: ContainerId,
@@ -84,14 +85,14 @@ impl ImagePrefetcher<'_> {
             }
             match self.relocate(id, true).await {
                 Some(relocated) => index = relocated,
-                // The planner may have found room meanwhile.
+                // No relocation was made, but the planner may have found capacity meanwhile.
                 None => break,
             }
         }
         outcome::settled(&mut fleets, index, question).await
     }
 
-    /// The log index of the relocation, if there was one.
+    /// Relocates the container VM if that helps. Returns the log index of the relocation, if any.
     async fn relocate(&self, id: ContainerId, was_refused: bool) -> Option<u64> {
         let fleet = self.newest();
         let vm = fleet.container(id)?;

@@ -21,16 +21,18 @@ pub(crate) type PrepareFiles = for<'a> fn(
     ContainerId,
 ) -> BoxFuture<'a, Result<(), String>>;
 
-/// Pass the same value to both APIs of a replica. The default has no audit log.
+/// State shared by the Docker API and `/v1`. Pass the same value to both APIs of a replica. The
+/// default has no audit log.
 #[derive(Debug, Default)]
 pub struct SharedState {
     pub(crate) audit: Option<Arc<AuditLog>>,
     pub(crate) limits: TenantLimits,
-    /// Set once the Docker API is listening.
+    /// The Docker API's listener. Set once the Docker API is listening.
     pub(crate) docker: OnceLock<Listener>,
-    /// Set once the Docker API has started them.
+    /// The background controllers. Set once the Docker API has started them.
     pub(crate) controllers: OnceLock<Weak<Controllers>>,
-    /// Set once the Docker API, which owns pushed files, is listening.
+    /// Callback that updates bind mounts. Set once the Docker API, which owns pushed files, is
+    /// listening.
     pub(crate) prepare_files: OnceLock<PrepareFiles>,
     start_turns: DashMap<EndpointId, Arc<Mutex<()>>>,
 }

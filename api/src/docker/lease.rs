@@ -12,13 +12,13 @@ use tokio::task::JoinSet;
 
 const RENEWAL: Duration = Duration::from_millis(LEASE_MS / 3);
 
-/// Renews the lease until it is dropped. The default renews nothing.
+/// A lease on a system VM, renewed until this value is dropped. The default value renews nothing.
 #[derive(Default)]
 pub struct Lease(JoinSet<()>);
 
 impl Lease {
-    /// Waits for the end of a migration, which would break the caller's streams. `None` if the VM has
-    /// stopped or is stopping.
+    /// Takes a lease on `vm`, then waits for any migration to end, because a migration would break
+    /// the caller's streams. Returns `None` if the VM has stopped or is stopping.
     pub async fn take(
         cell: &ImagePrefetcher<'_>,
         vm: &ContainerVm,

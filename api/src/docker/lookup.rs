@@ -12,8 +12,8 @@ use berth_model::{ContainerVm, Host, Image, VmState};
 use berth_scheduler_core::fleet::Prefixed;
 
 impl View {
-    /// As the engine resolves: the whole id, then a name with or without its slash, then the start
-    /// of an id.
+    /// Resolves a container as Docker Engine does: by full ID, then by name with or without a
+    /// leading slash, then by ID prefix.
     pub fn container(&self, name: &str) -> Result<&ContainerVm, DockerError> {
         let vm = self.container_vm(name)?;
         if self.shows(vm) { Ok(vm) } else { Err(DockerError::no_such_container(name)) }
@@ -23,7 +23,8 @@ impl View {
         self.fleet.containers_of(self.endpoint).filter(|vm| self.shows(vm))
     }
 
-    /// Docker clients see neither file servers nor the builder.
+    /// Whether the container VM is visible to this request. Docker clients see neither file servers
+    /// nor the builder.
     pub fn shows(&self, vm: &ContainerVm) -> bool {
         !vm.spec.is_file_server() && (self.shows_builder || !vm.is_builder())
     }
@@ -101,7 +102,7 @@ impl View {
         }
     }
 
-    /// What is shown beside a container VM.
+    /// Collects the related objects that inspect and list show with a container VM.
     pub fn around<'a>(&'a self, vm: &ContainerVm) -> InspectContext<'a> {
         let host: Option<&Host> = vm
             .state

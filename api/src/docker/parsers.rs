@@ -90,7 +90,8 @@ fn bodies_of_update() {
     });
 }
 
-/// The first line is one of `changes` in the query, the others are the body.
+/// The first line of the fuzz input is a `changes` query value, and the remaining lines are the
+/// body.
 #[test]
 fn bodies_of_commit() {
     let body = r#"{"Cmd": ["sh"], "Env": ["A=b"], "Labels": {"app": "web"}, "User": "app",
@@ -142,7 +143,7 @@ fn targets() {
     });
 }
 
-/// They come out the same, whole or in pieces.
+/// Request lines must be rewritten identically however the input is split into chunks.
 #[test]
 fn request_lines() {
     let seeds = [
@@ -164,7 +165,7 @@ fn request_lines() {
     });
 }
 
-/// Each of them alone, for a query holds one at a time.
+/// Runs each value parser on the whole input, because a query parameter holds a single value.
 #[test]
 fn words_in_queries() {
     let seeds = ["busybox:latest", "RTMIN+3", "ctrl-p,ctrl-q", "1700000000.5"];
@@ -213,7 +214,7 @@ fn arguments_of_top() {
     });
 }
 
-/// What `docker cp` sends, in the pieces in which it comes.
+/// Fuzzes the archives that `docker cp` sends, split into chunks.
 #[test]
 fn packed_archives() {
     let packed = |content: &[u8]| {
@@ -223,7 +224,7 @@ fn packed_archives() {
     };
     let (text, zeros) = (packed(b"hosts of a tar archive"), packed(&[0; 100_000]));
     let seeds = [[&text[..], &zeros].concat(), text, b"hosts as they are".to_vec()];
-    // Deflate makes up to 1032 bytes of one.
+    // Deflate can expand one input byte to as many as 1032 bytes.
     Fuzz::new(seeds).with_memory(4 << 20, 1100).run(|input| -> Result<(), String> {
         let mut packing = ArchiveCompression::default();
         for piece in input.chunks(1 + input.len() / 3) {
@@ -233,7 +234,7 @@ fn packed_archives() {
     });
 }
 
-/// The answers of an agent pass a node unread.
+/// Nodes forward guest agent replies without validating them, so this decoder sees untrusted input.
 #[test]
 fn processes_that_a_guest_tells_of() {
     let around = top::ColumnContext { now: Timestamp(1 << 40), memory: Bytes::mib(100) };

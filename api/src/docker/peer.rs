@@ -12,15 +12,16 @@ use tokio::sync::OwnedSemaphorePermit;
 #[derive(Debug)]
 pub struct Peer {
     pub connection: Connection,
-    /// To hear of its end while HTTP holds the connection.
+    /// Detects a client disconnect while the HTTP server owns the connection.
     presence: Presence,
-    /// Among the connections that may be open; held as long as anything serves this client, also
-    /// once its connection is out of HTTP.
+    /// Permit against the server's connection limit. Held while anything serves this client, even
+    /// after the connection is hijacked.
     _place: Option<OwnedSemaphorePermit>,
-    /// Held until the first authorized request.
+    /// Permit against the limit on unauthenticated connections. Held until the first authorized
+    /// request.
     stranger: Mutex<Option<UnauthenticatedPermit>>,
     pub address: Option<IpAddr>,
-    /// Counts it among the connections of the first tenant that used it.
+    /// Permit against the connection limit of the first tenant that used this connection.
     tenant_slot: OnceLock<OwnedSemaphorePermit>,
 }
 
@@ -43,7 +44,7 @@ impl Peer {
         }
     }
 
-    /// Takes a tenant's slot for the connection, unless it has one.
+    /// Takes a tenant's slot for the connection, unless the connection already holds a slot.
     pub fn count_once<E>(
         &self,
         take: impl FnOnce() -> Result<OwnedSemaphorePermit, E>,
@@ -55,7 +56,7 @@ impl Peer {
         Ok(())
     }
 
-    /// Whether nobody has shown yet on this connection that they may ask here.
+    /// Whether this connection has not yet made an authorized request.
     pub fn is_stranger(&self) -> bool {
         self.unauthenticated().is_some()
     }
@@ -69,14 +70,15 @@ impl Peer {
         self.stranger.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Resolves once the client has closed its side, which one that waits for an answer of
-    /// unknown length does only when it goes. HTTP half-close stays possible elsewhere: only
-    /// answers that may take for ever look at this.
+    /// Resolves when the client closes its sending side. A client that waits for a response of
+    /// unknown length does so only when it disconnects. Only potentially endless responses check
+    /// this, so HTTP half-close still works on other routes.
     pub async fn hung_up(&self) {
         self.presence.hung_up().await;
     }
 
-    /// Resolves once nothing reaches the client any more, who may have closed its side long before.
+    /// Resolves when data can no longer be delivered to the client, which may have half-closed much
+    /// earlier.
     pub async fn lost(&self) {
         self.presence.lost().await;
     }

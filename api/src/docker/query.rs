@@ -1,40 +1,41 @@
-//! Query parameters as the engine reads them.
+//! Parses query parameters as Docker Engine does.
 
 use super::error::DockerError;
 use crate::translate::Invalid;
 use crate::translate::fields;
 use std::collections::BTreeMap;
 
-/// The parameters of one request that are honoured.
+/// The supported query parameters of one request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Query {
     parameters: BTreeMap<String, Vec<String>>,
 }
 
 impl Query {
-    /// Reads `text`, the part of the target after `?`, of a request to `endpoint`.
+    /// Parses `text`, the query string of a request to the route `endpoint`.
     pub fn read(endpoint: &str, text: &str) -> Result<Self, DockerError> {
         let pairs = form_urlencoded::parse(text.as_bytes()).into_owned().collect();
         Ok(Self { parameters: fields::check_query(endpoint, pairs)? })
     }
 
-    /// The first value; empty if there is none.
+    /// Returns the parameter's first value, or an empty string if the parameter is absent.
     pub fn text(&self, name: &str) -> &str {
         self.parameters.get(name).and_then(|values| values.first()).map_or("", String::as_str)
     }
 
-    /// All values; a name may come several times.
+    /// Returns all values of a parameter, which may be repeated.
     pub fn all(&self, name: &str) -> &[String] {
         self.parameters.get(name).map_or(&[], Vec::as_slice)
     }
 
-    /// Whether it is set to anything but the words for no.
+    /// Parses a boolean parameter. Any value other than empty, `0`, `no`, `false` or `none` is
+    /// true.
     pub fn truth(&self, name: &str) -> bool {
         let value = self.text(name).trim().to_ascii_lowercase();
         !matches!(value.as_str(), "" | "0" | "no" | "false" | "none")
     }
 
-    /// A whole number, if it is given.
+    /// Parses an integer parameter. Returns `None` if the parameter is absent.
     pub fn number<T: std::str::FromStr>(&self, name: &str) -> Result<Option<T>, Invalid> {
         match self.text(name) {
             "" => Ok(None),

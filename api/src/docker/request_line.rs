@@ -5,7 +5,7 @@
 //! ```text
 //!  client ──► Lenient: `"` in a request line becomes `%22` ──► hyper ──► call
 //!                ▲                                                        │
-//!                └──── answered, and so long was the request's body ◄─────┘
+//!                └──── after each response: the request's body length ◄───┘
 //! ```
 //!
 //! Guarantees: only request lines are changed. Headers, bodies and hijacked connections pass
@@ -22,32 +22,32 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::mpsc;
 
-/// What hyper refuses in a query, and Docker Engine takes.
+/// Characters that Docker Engine accepts unescaped in a query but hyper refuses.
 const REFUSED: &[u8] = b"\"<>";
 
-/// A connection whose request lines hyper takes.
+/// A connection wrapper that percent-encodes request lines so that hyper accepts them.
 pub struct Lenient<S> {
     io: S,
     place: ParseState,
     answered: mpsc::Receiver<Option<u64>>,
-    /// Read and altered, and longer than there was room.
+    /// Rewritten bytes that have not yet been copied to the caller's buffer.
     held: Bytes,
 }
 
-/// Is told of each request that was answered, if another may follow on its connection.
+/// Notifies [`Lenient`] of each answered request that another request may follow on the connection.
 #[derive(Clone)]
 pub struct Answered(mpsc::Sender<Option<u64>>);
 
 /// The part of a request that the connection's next byte belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ParseState {
-    /// So many bytes before a request, where empty lines may come too.
+    /// This many body bytes remain before the next request, which may be preceded by empty lines.
     Before(u64),
     RequestLine,
     Header,
-    /// Where a header begins, or the head ends.
+    /// At the start of a header line, or of the empty line that ends the request head.
     NextHeader,
-    /// So many bytes behind the head of a request that is not answered yet.
+    /// This many bytes have been read past the head of a request that is not yet answered.
     Behind(u64),
     Unknown,
 }
@@ -59,15 +59,18 @@ pub fn lenient<S>(io: S) -> (Lenient<S>, Answered) {
 }
 
 impl Answered {
-    /// `length`: of the request's body, if it was known before its end.
+    /// Reports an answered request. `length` is the request's body length, if it was known in
+    /// advance.
     pub fn tell(&self, length: Option<u64>) {
-        // No room is left only where requests come before answers, and there the place is lost.
+        // The channel is full only if the client pipelines requests, and then the parser has lost
+        // its position anyway.
         let _told = self.0.try_send(length);
     }
 }
 
 impl ParseState {
-    /// Goes past `bytes`; returns them altered if hyper would refuse them.
+    /// Advances the parser past `bytes`. Returns a percent-encoded copy if hyper would refuse the
+    /// original.
     pub fn pass(&mut self, bytes: &[u8]) -> Option<Vec<u8>> {
         let mut refused = Vec::new();
         let mut at = 0;
@@ -102,7 +105,7 @@ impl ParseState {
         if refused.is_empty() { None } else { Some(encode(bytes, &refused)) }
     }
 
-    /// The request is answered whose body was so long.
+    /// Records that the current request, whose body had `length` bytes, was answered.
     fn answered(&mut self, length: Option<u64>) {
         let left = match *self {
             ParseState::Behind(count) => length.and_then(|length| length.checked_sub(count)),
@@ -116,7 +119,7 @@ impl ParseState {
     }
 }
 
-/// `bytes` with those at `places` percent-encoded.
+/// Returns `bytes` with the bytes at `positions` percent-encoded.
 fn encode(bytes: &[u8], places: &[usize]) -> Vec<u8> {
     let mut encoded = Vec::with_capacity(bytes.len() + 2 * places.len());
     let mut from = 0;
@@ -193,15 +196,15 @@ mod tests {
     const ENCODED: &str = "GET /a?b=%22%3Cc%3E%22 HTTP/1.1\r\nIf-Match: \"d\"\r\n\r\n";
     const POST: &str = "POST /a HTTP/1.1\r\nContent-Length: 3\r\n\r\n\"\n\"";
 
-    /// What hyper reads of `pieces`. Each comes after the answer to the one before, with the length
-    /// of that one's body.
+    /// Asserts that hyper reads `expected` when the client sends `chunks`. Each chunk is followed
+    /// by a response notification with the paired body length.
     async fn check(pieces: &[(&str, Option<u64>)], expected: &[&str]) {
         let (mut client, server) = duplex(1 << 10);
         let (mut lenient, answered) = lenient(server);
         for ((piece, length), expected) in pieces.iter().zip(expected) {
             client.write_all(piece.as_bytes()).await.unwrap();
             let mut read = vec![0; expected.len()];
-            // Less room than there are bytes.
+            // Use a read buffer that is smaller than the input.
             for part in read.chunks_mut(7) {
                 lenient.read_exact(part).await.unwrap();
             }

@@ -8,20 +8,20 @@
 
 use berth_model::Access;
 
-/// Who answers a route.
+/// How a route is handled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Served {
     By(Endpoint),
-    /// Not there yet: what it is, and what to do meanwhile.
+    /// Not implemented yet. The text names the feature and a workaround.
     NotYet(&'static str),
-    /// Will not be there.
+    /// Deliberately unsupported.
     Never(&'static str),
-    /// There is nothing that it could act on, as with an engine that has none: clients ask for it
-    /// to tidy up, and take that for done.
+    /// The route has nothing to act on. Responds like a Docker Engine in that state, because
+    /// clients call the route during clean-up and treat that error as success.
     Absent(&'static str),
 }
 
-/// An endpoint that is served.
+/// A Docker API operation that has a handler.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Endpoint {
     Ping,
@@ -97,7 +97,7 @@ pub enum Endpoint {
 }
 
 impl Endpoint {
-    /// What a caller must be to ask for it.
+    /// Returns the role that a caller needs for this operation.
     pub const fn access(self) -> Access {
         match self {
             Endpoint::Ping
@@ -182,7 +182,7 @@ const PLUGINS: &str =
 const CLUSTER_VOLUMES: &str = "cluster volumes are not supported; grow a volume with docker volume \
      create --label berth.capacity=SIZE NAME, and change its labels with berth volume label";
 
-/// Method, path as in the document, and who serves it.
+/// All routes as (method, path template from the API document, handling).
 pub const ROUTES: &[(&str, &str, Served)] = &[
     ("GET", "/containers/json", By(Endpoint::ContainerList)),
     ("POST", "/containers/create", By(Endpoint::ContainerCreate)),
@@ -292,7 +292,7 @@ pub const ROUTES: &[(&str, &str, Served)] = &[
     ("GET", "/distribution/{name}/json", By(Endpoint::Distribution)),
     ("POST", "/session", By(Endpoint::BuildSession)),
     ("POST", "/grpc", By(Endpoint::BuildGrpc)),
-    // Not in the document.
+    // The following routes are not in the Docker API document.
     ("POST", "/build/cancel", By(Endpoint::BuildCancel)),
     ("GET", "/berth/files", By(Endpoint::FileList)),
     ("POST", "/berth/files", By(Endpoint::FilePush)),
@@ -300,21 +300,21 @@ pub const ROUTES: &[(&str, &str, Served)] = &[
     ("GET", "/berth/files/archive", By(Endpoint::FilePull)),
 ];
 
-/// Of the placeholders, those that take several segments: names of images hold slashes.
+/// Path prefixes whose placeholder may span several segments, because image names contain slashes.
 const LONG_NAMES: [&str; 3] = ["images", "distribution", "plugins"];
 
-/// The route of a request, and what its placeholder stands for.
+/// The route that a request matched, and the value of its placeholder.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Matched {
     pub method: &'static str,
     pub template: &'static str,
     pub served: Served,
-    /// Decoded; empty where the path has no placeholder.
+    /// The percent-decoded placeholder value. Empty if the path has no placeholder.
     pub name: String,
 }
 
-/// Finds the route of `method` and `path`, the version prefix taken off. Routes without a
-/// placeholder come first, so that no container can be named `create` to hide an endpoint.
+/// Finds the route for `method` and `path`, where `path` has no version prefix. Literal routes take
+/// precedence, so a container named `create` cannot shadow a route.
 pub fn find(method: &str, path: &str) -> Option<Matched> {
     let segments: Vec<&str> = path.strip_prefix('/')?.split('/').collect();
     let mut found = None;
@@ -335,7 +335,8 @@ pub fn find(method: &str, path: &str) -> Option<Matched> {
     found
 }
 
-/// `Some(None)`: fits to the letter; `Some(Some(name))`: fits with this for its placeholder.
+/// Matches path segments against a template. Returns `Some(None)` for a literal match, and
+/// `Some(Some(name))` for a match with placeholder value `name`.
 fn fit(template: &str, segments: &[&str]) -> Option<Option<String>> {
     let parts: Vec<&str> = template.strip_prefix('/')?.split('/').collect();
     let Some(place) = parts.iter().position(|part| part.starts_with('{')) else {

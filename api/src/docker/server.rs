@@ -1,6 +1,6 @@
-//! Connections: accept, TLS where it is demanded, HTTP/1 with upgrades.
+//! Accepts connections and serves HTTP/1 with upgrades, over TLS if the listener requires it.
 //!
-//! hyper and not actix-web, because attach takes the connection out of HTTP (`takeover`), which
+//! Uses hyper instead of actix-web, because attach hijacks the connection (see `takeover`), which
 //! actix-web does not allow.
 
 use super::Docker;
@@ -26,15 +26,15 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
 
-/// Open connections of the server, attached ones too; those beyond are closed at once. From one
-/// address half as many may be open that nobody was let in on.
+/// Maximum number of open connections, including hijacked connections. Excess connections are
+/// closed immediately. One address may hold at most half as many unauthenticated connections.
 pub(super) const CONNECTIONS_MAX: usize = 8192;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Longest that a connection may take to its first request.
+/// Timeout for the first request on a new connection.
 const FIRST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Longest that a connection may be idle later, or a request's head may take.
+/// Timeout for an idle keep-alive connection, and for reading a request's head.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(300);
-/// Longest head of a request, in bytes.
+/// Maximum size of a request's head, in bytes.
 const HEAD_MAX: usize = 64 << 10;
 
 pub(super) async fn start(
@@ -74,7 +74,7 @@ async fn accept(
         let (tcp, from) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
-                // Too many open files, mostly: give those that are open time to end.
+                // The usual cause is too many open files, so give open connections time to close.
                 tracing::warn!(%error, "the Docker endpoint cannot accept a connection");
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 continue;
@@ -111,7 +111,7 @@ async fn connection(
     let Some(acceptor) = acceptor else { return serve(tcp, peer, docker).await };
     match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(tcp)).await {
         Ok(Ok(stream)) => {
-            // Without a certificate a client may show a token yet.
+            // A client without a certificate may still authenticate with a token.
             let shown = CertifiedPeer::of_handshake(stream.get_ref().1.peer_certificates());
             peer.connection = match shown {
                 Ok(client) => Connection::Certified(client),
@@ -148,7 +148,7 @@ where
                 answered.tell(length);
             }
             if response.status() == StatusCode::UNAUTHORIZED || peer.is_stranger() {
-                // Who has shown nothing keeps no place.
+                // Close unauthenticated connections so that they do not occupy a connection slot.
                 response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
             }
             Ok::<_, std::convert::Infallible>(response)
@@ -159,7 +159,7 @@ where
         .header_read_timeout(HEAD_TIMEOUT)
         .max_buf_size(HEAD_MAX)
         .half_close(true)
-        // As the engine writes them: scripts look for `Content-Type`.
+        // Match Docker Engine's header case, because scripts search for `Content-Type`.
         .title_case_headers(true)
         .serve_connection(TokioIo::new(stream), service);
     let silent = async {
@@ -176,7 +176,7 @@ where
             let parts = http.into_parts();
             return asker.give(parts.io.into_inner(), parts.read_buf);
         }
-        // Nobody goes on with it: it is closed in order.
+        // No handler requested a takeover, so shut the connection down cleanly.
         (Ok(()), Err(_)) => http.await,
         (Err(error), _) => Err(error),
     };

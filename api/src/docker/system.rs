@@ -25,7 +25,7 @@ const ARCHITECTURE: &str = if cfg!(target_arch = "x86_64") { "amd64" } else { "a
 pub(super) fn ping(call: &Call) -> Answer {
     let mut answer = answer::text(StatusCode::OK, if call.is_head() { "" } else { "OK" });
     let headers = answer.headers_mut();
-    // 2 is BuildKit.
+    // Builder version 2 selects BuildKit.
     headers.insert(HeaderName::from_static("builder-version"), HeaderValue::from_static("2"));
     headers.insert(HeaderName::from_static("swarm"), HeaderValue::from_static("inactive"));
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache, no-store, must-revalidate"));
@@ -71,12 +71,13 @@ pub(super) async fn version(call: &Call) -> Result<Answer, DockerError> {
     Ok(answer::json(StatusCode::OK, &json!(version)))
 }
 
-/// What the hosts say of themselves, each word once.
+/// Returns the distinct non-empty values of one field of the hosts' facts.
 fn distinct_facts(fleet: &Fleet, word: fn(&HostFacts) -> &str) -> BTreeSet<&str> {
     fleet.hosts().map(|host| word(&host.facts)).filter(|word| !word.is_empty()).collect()
 }
 
-/// Of the hosts, as with the engine. There is mostly one.
+/// Returns the kernel versions of the hosts, since Docker Engine also reports the host kernel.
+/// Usually all hosts run the same version.
 fn kernels(fleet: &Fleet) -> String {
     distinct_facts(fleet, |facts| &facts.kernel).into_iter().collect::<Vec<_>>().join(", ")
 }
@@ -168,7 +169,8 @@ pub(super) async fn info(call: &Call) -> Result<Answer, DockerError> {
     Ok(answer::json(StatusCode::OK, &value))
 }
 
-/// The endpoint's quotas with its usage, and its other limits. Unlimited ones are left out.
+/// Returns the endpoint's quotas with their usage, and its other limits. Limits that are not set
+/// are omitted.
 fn limits(fleet: &Fleet, endpoint: &Endpoint) -> Vec<(&'static str, String)> {
     let Endpoint { id, quota, policy, .. } = endpoint;
     let (used, (images, image_bytes)) = (fleet.usage(*id), fleet.image_usage(*id));

@@ -2,11 +2,11 @@
 //! are stdin, and bytes after the response headers are output.
 //!
 //! ```text
-//!  server ── Takeover, with each request ──► attach, exec ── answer ──► HTTP ends ──► Taken
+//!  server ── Takeover, with each request ──► attach, exec ── response ──► HTTP ends ──► RawConnection
 //! ```
 //!
 //! hyper hands over a connection only if the client requests an upgrade. Some clients attach
-//! without requesting one, and expect the same behaviour.
+//! without requesting an upgrade, and expect the same behaviour.
 
 use bytes::Bytes;
 use hyper::Request;
@@ -26,7 +26,7 @@ pub struct PendingTakeover(oneshot::Receiver<RawConnection>);
 
 /// A connection that was taken over from HTTP.
 pub struct RawConnection {
-    /// What the client sent before it had its answer.
+    /// Bytes that the client sent before it received the response.
     pub early: Bytes,
     pub io: Box<dyn Io>,
 }
@@ -38,13 +38,15 @@ impl<T: AsyncRead + AsyncWrite + Unpin + Send> Io for T {}
 pub type Reader = Chain<Cursor<Bytes>, ReadHalf<Box<dyn Io>>>;
 pub type Writer = WriteHalf<Box<dyn Io>>;
 
-/// One for each connection. HTTP ends once for each, so that one may ask.
+/// Creates the takeover channel for one connection. The capacity is 1, because a connection can be
+/// taken over only once.
 pub fn channel() -> (Takeover, mpsc::Receiver<TakeoverWaiter>) {
     let (takeover, askers) = mpsc::channel(1);
     (Takeover(takeover), askers)
 }
 
-/// Asks for the connection of `request`. The answer that follows must be the last one on it.
+/// Requests a takeover of the connection of `request`. The next response must be the last response
+/// on that connection.
 pub fn request_takeover<B>(request: &Request<B>) -> PendingTakeover {
     let (asker, taking) = oneshot::channel();
     if let Some(Takeover(askers)) = request.extensions().get::<Takeover>()
@@ -56,7 +58,7 @@ pub fn request_takeover<B>(request: &Request<B>) -> PendingTakeover {
 }
 
 impl Takeover {
-    /// Whether the connection is taken over once the answer is out.
+    /// Whether the connection will be taken over after the response is sent.
     pub fn is_asked(&self) -> bool {
         self.0.capacity() == 0
     }
@@ -71,7 +73,8 @@ impl TakeoverWaiter {
 }
 
 impl PendingTakeover {
-    /// `None` if the client left before it had its answer.
+    /// Waits for the connection. Returns `None` if the client disconnected before it received the
+    /// response.
     pub async fn done(self) -> Option<RawConnection> {
         self.0.await.ok()
     }

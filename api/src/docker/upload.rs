@@ -1,7 +1,8 @@
 //! The body of a request, with an idle timeout.
 //!
-//! A body that is dropped before its end is read and discarded in the background. Otherwise the connection
-//! would be reset, and a client that is still sending would see a broken pipe in place of the answer.
+//! A body that is dropped before its end is read and discarded in the background. Otherwise the
+//! connection would be reset, and a client that is still sending would see a broken pipe instead of
+//! the response.
 
 use super::error::DockerError;
 use bytes::Bytes;
@@ -15,18 +16,20 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::time::{Sleep, sleep, timeout};
 
-/// For a body that the client has whole: JSON, or one with a `Content-Length`.
+/// Idle timeout for a body that the client already has in full: JSON, or any body with a
+/// `Content-Length`.
 pub const IDLE: Duration = Duration::from_secs(30);
-/// For a chunked archive, which may come through a pipe from a slow program.
+/// Idle timeout for a chunked archive, which may be piped from a slow program.
 const IDLE_STREAMED: Duration = Duration::from_secs(600);
-/// How long the body of an unauthenticated client is discarded, in all.
+/// Total time spent discarding the unread body of an unauthenticated client.
 const LINGER: Duration = Duration::from_secs(2);
 
 pub struct Upload {
-    /// `None` after its end or an error.
+    /// The unread part of the body. `None` after the body ends or fails.
     rest: Option<BoxBody<Bytes, io::Error>>,
     idle: Duration,
-    /// Runs only while a frame is awaited, so that a slow reader does not count against the client.
+    /// Idle timer. Runs only while a frame is awaited, so that a slow reader does not count against
+    /// the client.
     timer: Option<Pin<Box<Sleep>>>,
     authenticated: bool,
 }
@@ -45,12 +48,13 @@ impl Upload {
         Upload { rest: None, idle: IDLE, timer: None, authenticated: false }
     }
 
-    /// From now on the rest is discarded for as long as the client keeps sending.
+    /// Marks the client as authenticated. If the body is dropped, the remainder is then discarded
+    /// for as long as the client keeps sending.
     pub fn authenticate(&mut self) {
         self.authenticated = true;
     }
 
-    /// The whole body, up to `limit` bytes.
+    /// Reads the entire body, up to `limit` bytes.
     pub async fn read(&mut self, limit: usize) -> Result<Bytes, DockerError> {
         self.idle = IDLE;
         let mut whole = Vec::new();
@@ -68,7 +72,7 @@ impl Upload {
     }
 }
 
-/// The answer to a body that failed with `error`.
+/// Converts a body read error into the error response for the client.
 pub fn unreadable(error: io::Error) -> DockerError {
     let is_late = error.kind() == io::ErrorKind::TimedOut;
     let status = if is_late { StatusCode::REQUEST_TIMEOUT } else { StatusCode::BAD_REQUEST };

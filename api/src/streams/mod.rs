@@ -23,12 +23,14 @@ use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::time::{Instant, timeout, timeout_at};
 
-/// A node that does not answer a request in this time is given up; it may have to look at a disk.
+/// Timeout for a node's response to a request. Generous, because the node may have to access a
+/// disk.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 /// A node accepts an exec's start only when the process runs. The guest agent starts processes one
-/// at a time, so a burst of execs in a busy guest takes longer than [`ANSWER_TIMEOUT`].
+/// at a time, so a burst of execs in a busy guest takes longer than [`RESPONSE_TIMEOUT`].
 const EXEC_START_TIMEOUT: Duration = Duration::from_secs(300);
-/// More than connections hold on their way.
+/// Maximum number of unconsumed stdin bytes that a node may return after a migration. Exceeds what
+/// connections can buffer in flight.
 const UNTAKEN_MAX: usize = 128 << 20;
 
 #[derive(Debug, thiserror::Error)]
@@ -55,10 +57,10 @@ pub enum StreamError {
     Refused(StreamRefusal),
     #[error("{0}")]
     Failed(String),
-    /// An image registry did not do what the node wanted of it.
+    /// An image registry refused or failed the node's request.
     #[error("{reason}")]
     Registry { trouble: RegistryErrorKind, reason: String },
-    /// Its output goes on there at this offset.
+    /// The run has migrated to host `to`, where its output continues at `offset`.
     #[error("the container has moved to another host; try again")]
     Moved { to: HostId, offset: u64 },
     #[error("the connection to host {0} was lost")]
@@ -69,7 +71,7 @@ pub enum StreamError {
     Confused(String),
 }
 
-/// An error with its causes in one line: clients see no chain of sources.
+/// Formats an error and its causes on one line, because clients cannot see the source chain.
 fn error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
@@ -81,7 +83,7 @@ fn error_chain(error: &dyn std::error::Error) -> String {
     text
 }
 
-/// Opens streams. Cheap to clone.
+/// Opens streams to nodes. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Streams {
     tls: Tls,
@@ -95,14 +97,14 @@ pub struct NodeStream {
     receiver: StreamReceiver,
 }
 
-/// The half that sends.
+/// The sending half of a node stream.
 #[derive(Debug)]
 pub struct StreamSender {
     sender: LinkSender,
     host: String,
 }
 
-/// The half that receives.
+/// The receiving half of a node stream.
 #[derive(Debug)]
 pub struct StreamReceiver {
     receiver: LinkReceiver,
@@ -111,7 +113,8 @@ pub struct StreamReceiver {
     open: OpenStream,
 }
 
-/// Counts a stream as open while it lives, and as failed if it did not end well.
+/// Metrics guard: counts a stream as open until dropped, and as failed if the stream ended with an
+/// error.
 #[derive(Debug)]
 struct OpenStream {
     metrics: ApiMetrics,
@@ -140,7 +143,7 @@ impl Streams {
         Self { tls, metrics }
     }
 
-    /// Asks the node of `host`; answers once it has accepted.
+    /// Sends `request` to the node of `host`, and returns the stream once the node has accepted it.
     pub async fn open(
         &self,
         host: &Host,
@@ -229,7 +232,8 @@ impl Streams {
         }
     }
 
-    /// Asks for something that is answered at once with one piece; `None` if nothing was said.
+    /// Sends a request that has a single immediate response. Returns `None` if the stream ends
+    /// without a response.
     pub async fn ask(
         &self,
         host: &Host,
@@ -242,7 +246,7 @@ impl Streams {
         }
     }
 
-    /// Opens a stream for something that is done at once, and waits until it is.
+    /// Sends a request for a short operation, and waits until the operation completes.
     pub async fn carry_out(&self, host: &Host, request: StreamRequest) -> Result<(), StreamError> {
         let (_sender, mut receiver) = self.open(host, request).await?.split();
         let done = async {
@@ -279,7 +283,7 @@ impl StreamSender {
         Self { sender, host: host.to_owned() }
     }
 
-    /// Sends `data` in pieces that the protocol allows.
+    /// Sends `data`, split into messages within the protocol's size limit.
     pub async fn data(&mut self, data: &[u8]) -> Result<(), StreamError> {
         for piece in data.chunks(DATA_MAX) {
             self.send(&ToNode::Data(piece.to_vec())).await?;
@@ -291,7 +295,7 @@ impl StreamSender {
         self.send(&ToNode::Eof).await
     }
 
-    /// Nothing more is sent, though more may be heard.
+    /// Closes the sending half. The receiving half stays open.
     pub async fn close(&mut self) -> Result<(), StreamError> {
         self.sender.close().await.map_err(|_| StreamError::Cut(self.host.clone()))
     }
@@ -321,7 +325,7 @@ pub enum StreamChunk {
 }
 
 impl StreamReceiver {
-    /// The next piece; `None` once the node has said that all is done. May be cancelled.
+    /// Returns the next chunk, or `None` once the node has reported completion. Cancellation safe.
     pub async fn next(&mut self) -> Result<Option<StreamChunk>, StreamError> {
         if self.ended {
             return Ok(None);
@@ -360,7 +364,7 @@ impl StreamReceiver {
             }
             Ok(Some(FromNode::Failed(reason))) => Err(StreamError::Failed(reason)),
             Ok(Some(FromNode::Refused(refusal))) => Err(StreamError::Refused(refusal)),
-            // No failure of the stream.
+            // A migration is not counted as a stream failure.
             Ok(Some(FromNode::Moved { to, offset })) => {
                 return Err(StreamError::Moved { to, offset });
             }
@@ -373,8 +377,8 @@ impl StreamReceiver {
         next
     }
 
-    /// Of an attach or an exec, after [`StreamError::Moved`]: what was sent and the run did not get. Ends once the sending half
-    /// is closed.
+    /// After [`StreamError::Moved`] on an attach or exec, returns the messages that were sent but
+    /// not delivered to the run. Completes only after the sending half is closed.
     pub async fn untaken(&mut self) -> Result<Vec<ToNode>, StreamError> {
         let (mut all, mut bytes) = (Vec::new(), 0);
         loop {
@@ -391,7 +395,8 @@ impl StreamReceiver {
     }
 }
 
-/// With what to do next, where only the node's surroundings can help.
+/// Builds a registry error. For an unreachable registry, adds advice on fixing the node's network
+/// or configuration.
 fn registry_refused(host: &str, trouble: RegistryErrorKind, reason: String) -> StreamError {
     let reason = match trouble {
         RegistryErrorKind::Unreachable => format!(

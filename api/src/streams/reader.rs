@@ -3,7 +3,8 @@
 use berth_model::{ContainerVm, DatastoreId, Host, HostState, VmState};
 use berth_scheduler::Fleet;
 
-/// The host where it runs or last ran, else any connected one that reaches the datastore.
+/// Returns the container VM's current or last host, or else any connected host that reaches the
+/// datastore.
 pub fn disk_reader<'a>(
     fleet: &'a Fleet,
     vm: &ContainerVm,

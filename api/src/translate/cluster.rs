@@ -1,5 +1,5 @@
-//! The cluster that a request chooses with the label `berth.cluster`, or that its endpoint's default
-//! chooses. Pure.
+//! Resolves the cluster that a request selects with the label `berth.cluster`, or the endpoint's
+//! default cluster. Pure.
 
 use super::Invalid;
 use berth_model::endpoint_policy::CLUSTER_LABEL;
@@ -7,11 +7,11 @@ use berth_model::{Cluster, ClusterId, EndpointId};
 use berth_scheduler_core::fleet::Fleet;
 use std::collections::BTreeMap;
 
-/// Clusters that an error lists.
+/// Maximum number of clusters listed in an error message.
 const LISTED_MAX: usize = 16;
 
-/// One of the endpoint's clusters, by name or id. The error is the same for a cluster that exists but
-/// that the endpoint may not use.
+/// Looks up one of the endpoint's clusters by name or ID. A cluster that the endpoint may not use
+/// gives the same error as a nonexistent cluster.
 pub fn named<'a>(
     fleet: &'a Fleet,
     endpoint: EndpointId,

@@ -5,7 +5,8 @@ use berth_model::mobility::MigrationOutcome;
 use berth_model::{ClusterId, ContainerVm, HostId};
 use berth_scheduler_core::fleet::Fleet;
 
-/// Migrations and failovers are named as long as the cell retains their records.
+/// Explains why a container VM is in its cluster. Mentions a migration or failover as long as the
+/// cell retains the record.
 pub fn cluster_reason(fleet: &Fleet, vm: &ContainerVm) -> String {
     let Some(cluster) = fleet.cluster_of(vm) else {
         return "the scheduler chooses a cluster at its first start".to_owned();

@@ -7,11 +7,12 @@ use parse_dockerfile::{Flag, Instruction};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Longest Dockerfile that is read, in bytes.
+/// Maximum size of a Dockerfile that is parsed, in bytes.
 pub const LENGTH_MAX: usize = 1 << 20;
-/// Most stages, images, and arguments before the first stage.
+/// Maximum number of stages, of images, and of arguments before the first stage.
 const COUNT_MAX: usize = 256;
-/// Longer than any image reference.
+/// Length at which argument values and image names are truncated. Exceeds any valid image
+/// reference.
 const VALUE_MAX: usize = 1024;
 
 const PLATFORM_ARGUMENTS: [(&str, &str); 6] = [
@@ -27,15 +28,16 @@ const PLATFORM_ARGUMENTS: [(&str, &str); 6] = [
 #[derive(Clone, Debug, Default)]
 pub struct BuildOptions {
     pub arguments: BTreeMap<String, String>,
-    /// Empty for the last stage.
+    /// Name of the target stage, or empty for the last stage.
     pub target: String,
     /// `--build-context`: replacements for stages and images, by name.
     pub contexts: BTreeMap<String, String>,
-    /// BuildKit runs only the stages that the target needs. The classic builder runs all before it.
+    /// Whether the build uses BuildKit, which runs only the stages that the target needs. The
+    /// classic builder runs every stage up to the target.
     pub is_buildkit: bool,
 }
 
-/// `None` if the Dockerfile cannot be read.
+/// Returns the images that a Dockerfile needs, or `None` if the Dockerfile cannot be parsed.
 pub fn needed_images(text: &str, options: &BuildOptions) -> Option<BTreeSet<String>> {
     let dockerfile = parse_dockerfile::parse(text).ok()?;
     let declarations = dockerfile.global_args().flat_map(|arg| words(&arg.arguments.value));
@@ -84,7 +86,7 @@ pub fn needed_images(text: &str, options: &BuildOptions) -> Option<BTreeSet<Stri
     (images.len() <= COUNT_MAX).then_some(images)
 }
 
-/// As `NAME=value`, the last declaration first.
+/// Returns the global build arguments as `NAME=value` strings, with the last declaration first.
 fn variables(
     declarations: impl Iterator<Item = String>,
     options: &BuildOptions,
@@ -110,7 +112,7 @@ fn variables(
     Some(variables)
 }
 
-/// The stages and images that an instruction copies or mounts from.
+/// Returns the stages and images that an instruction copies or mounts from.
 fn sources<'a>(instruction: &'a Instruction<'_>) -> Vec<&'a str> {
     fn values<'a>(flags: &'a [Flag<'_>], name: &'a str) -> impl Iterator<Item = &'a str> {
         let flags = flags.iter().filter(move |flag| flag.name.value == name);
@@ -126,7 +128,7 @@ fn sources<'a>(instruction: &'a Instruction<'_>) -> Vec<&'a str> {
     }
 }
 
-/// The name under which BuildKit looks for a context that replaces an image.
+/// Returns the name under which BuildKit looks up a build context that replaces `image`.
 pub fn context_name(image: &str) -> &str {
     let name = image.strip_prefix("docker.io/").unwrap_or(image);
     let name = name.strip_prefix("library/").filter(|it| !it.contains('/')).unwrap_or(name);
@@ -134,7 +136,8 @@ pub fn context_name(image: &str) -> &str {
 }
 
 impl BuildOptions {
-    /// The image that a name stands for, if it is one.
+    /// Resolves a name to an image, applying `--build-context` replacements. Returns `None` for
+    /// `scratch` and for contexts that are not images.
     fn image_for(&self, name: &str) -> Option<String> {
         let image = match self.contexts.get(context_name(name)) {
             Some(context) => context.strip_prefix("docker-image://")?,

@@ -8,7 +8,7 @@ use berth_model::{DockerAction, DockerEvent, DockerEventSubject};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
-/// Names that `GET /events` can filter by. Some select kinds that there are none of.
+/// Filters accepted by `GET /events`. Some filters select object types that berth does not have.
 pub const FILTERS: &[&str] = &[
     "config",
     "container",
@@ -33,17 +33,18 @@ pub struct Message {
     pub action: String,
     pub id: String,
     pub attributes: BTreeMap<String, String>,
-    /// Nanoseconds since 1970.
+    /// Event time in nanoseconds since 1970.
     pub time_ns: u64,
 }
 
-/// The messages of one Docker event, in order. A start also produces network messages.
+/// Returns the messages for one Docker event, in order. A container's start or exit can also
+/// produce a network message.
 pub fn messages(happening: &DockerEvent) -> Vec<Message> {
     let deed = &happening.told.deed;
     let time_ns = happening.at.0.saturating_mul(1_000_000);
     let (action, more) = action_of(deed);
     let (kind, id, mut attributes) = match &happening.told.subject {
-        // It is about no single one.
+        // A prune event refers to no specific container.
         DockerEventSubject::Container { .. } if matches!(deed, DockerAction::Pruned { .. }) => {
             ("container", String::new(), BTreeMap::new())
         }
@@ -55,13 +56,13 @@ pub fn messages(happening: &DockerEvent) -> Vec<Message> {
         }
         DockerEventSubject::Image { id, name, labels } => {
             let mut attributes = labels.clone();
-            // A prune is about no single one.
+            // A prune event refers to no specific image and has no name.
             if !name.is_empty() {
                 attributes.insert("name".to_owned(), name.clone());
             }
             ("image", id.clone(), attributes)
         }
-        // As above.
+        // A prune event refers to no specific volume.
         DockerEventSubject::Volume { name } if name.is_empty() => {
             ("volume", String::new(), BTreeMap::new())
         }
@@ -69,7 +70,7 @@ pub fn messages(happening: &DockerEvent) -> Vec<Message> {
             let driver = ("driver".to_owned(), volume::DRIVER.to_owned());
             ("volume", name.clone(), [driver].into())
         }
-        // As above.
+        // A prune event refers to no specific network.
         DockerEventSubject::Network { name, .. } if name.is_empty() => {
             ("network", String::new(), BTreeMap::new())
         }
@@ -97,7 +98,7 @@ pub fn messages(happening: &DockerEvent) -> Vec<Message> {
     let driver = match mode {
         NetworkMode::None => "null",
         NetworkMode::Egress => network::DRIVER,
-        // The fleet tells of each of its networks.
+        // The fleet emits separate events for each attached network.
         NetworkMode::Attached(_) => return vec![own],
     };
     let name = nic::network_mode(mode);
@@ -119,7 +120,7 @@ fn network_attributes(name: &str, driver: &str) -> BTreeMap<String, String> {
 
 type EventAttributes = Vec<(&'static str, String)>;
 
-/// The action, and what it brings of its own.
+/// Returns Docker's action name and the action's own attributes.
 fn action_of(deed: &DockerAction) -> (String, EventAttributes) {
     let word = |word: &str, more: EventAttributes| (word.to_owned(), more);
     match deed {
@@ -178,10 +179,11 @@ fn action_of(deed: &DockerAction) -> (String, EventAttributes) {
     }
 }
 
-/// Whether the client wants to hear of it, as the engine decides.
+/// Whether a message passes the client's filters, following Docker Engine's rules.
 pub fn passes(message: &Message, filters: &Filters) -> bool {
     let attribute = |name: &str| message.attributes.get(name).map_or("", String::as_str);
-    // Its own kind is meant: a container's name selects no event of a network.
+    // An object filter matches only events of its own type: a container name selects no network
+    // event.
     let fits = |kind: &str| {
         filters.pass(kind, |wanted| {
             message.kind == kind
@@ -210,7 +212,8 @@ pub fn passes(message: &Message, filters: &Filters) -> bool {
         && filters.pass_labels(&message.attributes)
 }
 
-/// `exec_start` means every command that was.
+/// Matches an `event` filter. `exec_start`, `exec_create` and `health_status` match regardless of
+/// the command or status that follows.
 fn event_fits(wanted: &str, action: &str) -> bool {
     match wanted {
         "health_status" | "exec_create" | "exec_start" => action.starts_with(wanted),
@@ -238,7 +241,7 @@ pub fn show(message: &Message) -> Value {
     shown
 }
 
-/// Whether it lies in the time that was asked for; bounds in nanoseconds since 1970.
+/// Whether a message is within the requested time range. The bounds are in nanoseconds since 1970.
 pub fn is_between(message: &Message, since: Option<u64>, until: Option<u64>) -> bool {
     since.is_none_or(|since| message.time_ns >= since)
         && until.is_none_or(|until| message.time_ns <= until)

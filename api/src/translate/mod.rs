@@ -26,19 +26,19 @@ pub mod time;
 pub(crate) mod version;
 pub mod volume;
 
-/// Why a request's values cannot be carried out.
+/// An error in the values of a request.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Invalid {
-    /// The value makes no sense.
+    /// The value is invalid.
     #[error("{0}")]
     Bad(String),
-    /// It makes sense, but is not there yet.
+    /// The value is valid but not supported yet.
     #[error("{0}")]
     NotYet(String),
-    /// It names something that is not there.
+    /// The value refers to an object that does not exist.
     #[error("{0}")]
     NotFound(String),
-    /// It does not go with what was decided before.
+    /// The value conflicts with existing state.
     #[error("{0}")]
     Conflict(String),
 }
@@ -60,7 +60,7 @@ mod tests {
     use proptest::prelude::*;
     use serde_json::{Map, Value};
 
-    /// Names that requests have, so that the walk gets somewhere.
+    /// Field names from real requests, so that generated JSON reaches the nested validation code.
     const NAMES: [&str; 16] = [
         "Env",
         "Cmd",

@@ -26,7 +26,7 @@ use http_body_util::BodyExt as _;
 use hyper::StatusCode;
 use serde_json::Value;
 
-/// Longest body of a commit.
+/// Maximum size of a commit request's body.
 const BODY_MAX: usize = 384 << 10;
 
 pub async fn import(mut call: Call) -> Result<Answer, DockerError> {
@@ -69,11 +69,12 @@ pub async fn commit(mut call: Call) -> Result<Answer, DockerError> {
     };
     let given = if given.is_null() { given } else { fields::check_commit(given)? };
     if !given.is_null() {
-        // Of other types, it would make an image that no node can read.
+        // Validate the field types: wrong types would produce an image that no node can read.
         CreateRequest::read(given.clone())?;
     }
     let references = name(call.query.text("repo"), call.query.text("tag"))?;
-    // As if the path named it: what is asked of its guest speaks of it by this name.
+    // Guest operations take the container's name from `call.name`, but this route passes it in the
+    // query.
     call.name = call.query.text("container").to_owned();
     let view = call.view().await?;
     let vm = view.container(&call.name)?;
@@ -92,7 +93,7 @@ pub async fn commit(mut call: Call) -> Result<Answer, DockerError> {
     let datastore = datastore_of(&view.fleet, image)?;
     let host = host_on(&view.fleet, &[datastore], &call.name)?.clone();
     let recipe = ImageRecipe { datastore, endpoint: view.endpoint, document, references };
-    // Halted unless the client says otherwise, so that no file is half written.
+    // Freeze the container unless the client opts out, so that no file is captured half-written.
     let halt = !matches!(call.query.text("pause"), "0" | "false" | "False");
     let halt = halt && matches!(vm.state, VmState::Running { .. }) && !vm.is_paused();
     let committer = Committer::new(&call, view.endpoint);
@@ -116,7 +117,8 @@ pub async fn commit(mut call: Call) -> Result<Answer, DockerError> {
     Ok(answer::json(StatusCode::CREATED, &commit_response(id)))
 }
 
-/// Of what a guest packs. Its stream is open as long as the sender is held.
+/// Returns the next chunk of the guest's layer archive. The sender is passed along to keep the
+/// stream open.
 async fn next_piece(
     (open, mut receiver): (StreamSender, StreamReceiver),
 ) -> Result<Option<(Bytes, (StreamSender, StreamReceiver))>, DockerError> {
@@ -132,7 +134,7 @@ async fn next_piece(
     }
 }
 
-/// What the new image is to be called; it need not have a name.
+/// Returns the references for the new image, or an empty list if the image is unnamed.
 fn name(repo: &str, tag: &str) -> Result<Vec<String>, DockerError> {
     if repo.is_empty() {
         return Ok(Vec::new());
@@ -147,7 +149,7 @@ fn name(repo: &str, tag: &str) -> Result<Vec<String>, DockerError> {
     }
 }
 
-/// Sends the layer, piece by piece, and waits for the image.
+/// Streams the layer to the node and waits for the resulting image.
 async fn build_image(
     committer: &Committer,
     host: &Host,
@@ -160,11 +162,11 @@ async fn build_image(
     let sending = async {
         while let Some(piece) = layer.try_next().await? {
             if sender.data(&piece).await.is_err() {
-                // The other half hears why.
+                // The receiving half of the stream reports the error.
                 break;
             }
         }
-        // As above.
+        // Send errors are reported by the receiving half of the stream.
         let _ = sender.eof().await;
         std::future::pending::<Result<LoadedImage, DockerError>>().await
     };

@@ -15,8 +15,8 @@ use http_body_util::BodyExt as _;
 use rand::Rng as _;
 use tokio::task::JoinHandle;
 
-/// Streams the archive to a node that reaches the image store, and records each image that the
-/// node has made whole.
+/// Streams the archive to a node that reaches the image store, and records each image that the node
+/// has completely stored.
 pub async fn load(call: Call) -> Result<Answer, DockerError> {
     let (stream, committer, datastore) = open(&call).await?;
     let (sender, receiver) = stream.split();
@@ -31,7 +31,7 @@ async fn open(call: &Call) -> Result<(NodeStream, Committer, DatastoreId), Docke
     platform::check_incoming(call.query.all("platform"))?;
     let view = call.view().await?;
     let datastore = image_store(&view)?;
-    // Nobody knows yet what is in it: any host is as good.
+    // The archive's contents are not known yet, so pick a random host.
     let host = host_on(&view.fleet, &[datastore], &rand::rng().random::<u64>().to_string())?;
     let request = StreamRequest::LoadImages { datastore, endpoint: view.endpoint };
     let stream = call.docker.streams.open(host, request).await?;
@@ -63,8 +63,8 @@ struct Load {
 }
 
 impl ProgressSource for Load {
-    /// An error is always a line of the response, as in Docker Engine, because clients expect it
-    /// there.
+    /// Returns the next progress lines. As in Docker Engine, errors are always reported as a line
+    /// of the response, because clients expect them there.
     async fn next(&mut self) -> Result<ProgressLines, DockerError> {
         let next = self.receive_lines().await;
         if let Some(feeding) = self.feeding.take_if(|_| next.is_err()) {
@@ -91,11 +91,13 @@ impl Load {
                 fed = fed => {
                     self.feeding = None;
                     match fed {
-                        // Held until the node is done: to drop it would close the stream.
+                        // Keep the sender until the node is done, because dropping it would close
+                        // the stream.
                         Ok(Ok(sender)) => self.sent = Some(sender),
-                        // The body broke: the node would wait for the rest.
+                        // The upload failed. Return now, or the node would wait for the rest of the
+                        // archive.
                         Ok(Err(error @ StreamError::Failed(_))) => return Err(error.into()),
-                        // The node closed its ear; what it says tells why.
+                        // The node stopped reading, and its response will report the reason.
                         Ok(Err(_)) | Err(_) => {}
                     }
                     continue;

@@ -29,11 +29,11 @@ impl ProgressLines {
 
 /// A long operation that produces progress lines.
 pub trait ProgressSource: Send + 'static {
-    /// The next lines for the client.
+    /// Returns the next progress lines for the client.
     fn next(&mut self) -> impl Future<Output = Result<ProgressLines, DockerError>> + Send;
 }
 
-/// Answers once there is something to tell.
+/// Returns a streamed response once the first progress lines are available.
 pub async fn stream_progress(mut story: impl ProgressSource) -> Result<Answer, DockerError> {
     let first = story.next().await?;
     let (mut answer, sender) = answer::stream("application/json");
@@ -62,7 +62,7 @@ pub async fn stream_progress(mut story: impl ProgressSource) -> Result<Answer, D
     Ok(answer)
 }
 
-/// False if the client is gone.
+/// Sends progress lines. Returns false if the client has disconnected.
 async fn send(sender: &BodySender, lines: &ProgressLines) -> bool {
     for line in &lines.lines {
         if sender.send(Ok(Bytes::from(format!("{line}\r\n")))).await.is_err() {

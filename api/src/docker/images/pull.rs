@@ -15,7 +15,7 @@ use berth_model::stream::{LoadedImage, StreamRequest};
 use berth_model::{DatastoreId, DockerAction, Host, ImageId, image};
 use std::collections::BTreeMap;
 
-/// `POST /images/create` is two things: a pull, and an import.
+/// Serves `POST /images/create`, which is either a pull or an import.
 pub async fn create(call: Call) -> Result<Answer, DockerError> {
     match (call.query.text("fromImage"), call.query.text("fromSrc")) {
         ("", "") => Err(DockerError::bad("one of fromImage and fromSrc must be given")),
@@ -35,11 +35,11 @@ async fn pull(call: Call) -> Result<Answer, DockerError> {
     let (name, wanted) = parse_target(call.query.text("fromImage"), call.query.text("tag"))?;
     let repository = reference::repository(&name);
     registry::check_allowed(&call.registries().await?, &repository.registry)?;
-    // As with the engine, what is no credentials is none: most images need none.
+    // As in Docker Engine, ignore malformed credentials: most images need none.
     let credentials = registry::credentials(&call).unwrap_or_default();
     let view = call.view().await?;
     let datastore = image_store(&view)?;
-    // An image of a known name may be up to date, and then needs no quota.
+    // Skip the quota check for a known image name: the image may be up to date and need no space.
     let references = view.fleet.images_of(view.endpoint).flat_map(|image| &image.references);
     if !references.map(|it| crate::translate::container::removal::name_of(it)).any(|it| it == name)
     {
@@ -47,7 +47,7 @@ async fn pull(call: Call) -> Result<Answer, DockerError> {
             .check_image_quota(view.endpoint, berth_model::Bytes(1))
             .map_err(DockerError::from)?;
     }
-    // Pulls of one name meet on one host, which does the work once.
+    // Pulls of the same name go to the same host, which deduplicates the work.
     let host = host_on(&view.fleet, &[datastore], &name)?;
     let held = view
         .fleet
@@ -79,7 +79,8 @@ async fn pull(call: Call) -> Result<Answer, DockerError> {
     progress::stream_progress(pull).await
 }
 
-/// The name as Docker shows it, and what of it; without a tag all of them.
+/// Returns the image name in Docker's short form, and the tag or digest to pull. A name without a
+/// tag selects all tags.
 fn parse_target(image: &str, tag: &str) -> Result<(String, PullSelector), DockerError> {
     let whole = match tag {
         "" => image.to_owned(),
@@ -110,15 +111,15 @@ struct Pull {
     committer: Committer,
     datastore: DatastoreId,
     receiver: StreamReceiver,
-    /// Dropped, the node takes the client for gone.
+    /// Keeps the stream open. The node treats a dropped sender as a client disconnect.
     _open: StreamSender,
-    /// For a second try, should there be no room at the first.
+    /// Host and order for one retry, in case the datastore is full on the first attempt.
     again: Option<(Host, PullOrder)>,
-    /// Within its registry.
+    /// Repository path within the registry.
     path: String,
     name: String,
     shown: String,
-    /// What the endpoint has of this name.
+    /// The endpoint's existing references with this image name, and their image IDs.
     held: BTreeMap<String, ImageId>,
     newer: bool,
 }
@@ -153,7 +154,7 @@ impl ProgressSource for Pull {
 }
 
 impl Pull {
-    /// Once, with as much room as can be made.
+    /// Frees as much datastore space as possible and retries the pull. Retries only once.
     async fn try_again(&mut self, reason: String) -> Result<(), DockerError> {
         let Some((host, order)) = self.again.take() else {
             return Err(StreamError::Failed(reason).into());
@@ -172,7 +173,7 @@ impl Pull {
         let digest = loaded.references.iter().find(|reference| image::is_digest(reference));
         let digest = digest.and_then(|reference| reference.split_once('@'));
         let told = format!("Digest: {}", digest.map_or("", |(_, digest)| digest));
-        // The tag, or the digest where that was asked for.
+        // The event names the tag, or the digest if the pull was by digest.
         let reference = loaded.references.first().cloned().unwrap_or_default();
         self.committer.record(self.datastore, loaded).await?;
         self.committer.publish_event(reference, self.name.clone(), DockerAction::Pulled).await;

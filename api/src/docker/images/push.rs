@@ -72,7 +72,8 @@ fn order(
     Ok((host, order))
 }
 
-/// The repository of the same registry that is known to have the most of the image's layers.
+/// Returns the other repository in the same registry that is known to share the most layers with
+/// the image.
 fn related(view: &View, repository: &Repository, image: &Image) -> Vec<String> {
     let shared =
         |other: &Image| image.layers.iter().filter(|layer| other.layers.contains(layer)).count();
@@ -94,7 +95,7 @@ struct Push {
     name: String,
     greeting: Option<serde_json::Value>,
     missing: Option<String>,
-    /// One for each tag.
+    /// Pending pushes, one per tag.
     waiting: VecDeque<(Host, PushOrder)>,
     current: Option<ActivePush>,
 }
@@ -102,7 +103,7 @@ struct Push {
 /// The push of one tag that is in progress.
 struct ActivePush {
     receiver: StreamReceiver,
-    /// Dropped, the node takes the client for gone.
+    /// Keeps the stream open. The node treats a dropped sender as a client disconnect.
     _open: StreamSender,
     tag: String,
     image: ImageId,

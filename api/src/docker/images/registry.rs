@@ -20,7 +20,7 @@ use serde_json::{Map, Value, json};
 const BODY_MAX: usize = 64 << 10;
 pub const HEADER: HeaderName = HeaderName::from_static("x-registry-auth");
 
-/// As clients send it, in a header or a body.
+/// Registry credentials as clients send them in a header or a body.
 #[derive(Default)]
 struct AuthConfig {
     username: String,
@@ -31,7 +31,8 @@ struct AuthConfig {
 }
 
 impl AuthConfig {
-    /// As Go reads it: names in whatever case, and `null` says nothing. `None` if it is something else.
+    /// Parses credentials as Go's JSON decoder does: field names are case-insensitive, and `null`
+    /// values are ignored. Returns `None` for malformed input.
     fn read(text: &[u8]) -> Option<AuthConfig> {
         let members: Option<Map<String, Value>> = serde_json::from_slice(text).ok()?;
         let mut config = AuthConfig::default();
@@ -65,7 +66,8 @@ impl AuthConfig {
     }
 }
 
-/// What the request shows for the registry; nothing of it is repeated in an error.
+/// Returns the registry credentials in the request's `X-Registry-Auth` header. Errors never quote
+/// the header's contents.
 pub fn credentials(call: &Call) -> Result<Credentials, DockerError> {
     let Some(header) = call.request.headers().get(HEADER) else {
         return Ok(Credentials::default());
@@ -73,14 +75,15 @@ pub fn credentials(call: &Call) -> Result<Credentials, DockerError> {
     read(header.as_bytes()).map(AuthConfig::credentials)
 }
 
-/// From a build's `X-Registry-Config`, the `X-Registry-Auth` for one registry.
+/// Extracts the `X-Registry-Auth` value for one registry from a build's `X-Registry-Config` header.
 pub fn credentials_for(all: &HeaderValue, registry: &str) -> Option<HeaderValue> {
     let all: Map<String, Value> = serde_json::from_slice(&decode(all.as_bytes())?).ok()?;
     let (_, found) = all.iter().find(|(address, _)| server(address) == registry)?;
     base64::engine::general_purpose::URL_SAFE.encode(found.to_string()).try_into().ok()
 }
 
-/// Clients use both alphabets of base64, with and without padding.
+/// Decodes base64 in the standard or URL-safe alphabet, with or without padding. Clients use all of
+/// these variants.
 fn decode(header: &[u8]) -> Option<Vec<u8>> {
     let config =
         GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent);
@@ -97,7 +100,7 @@ fn read(header: &[u8]) -> Result<AuthConfig, DockerError> {
     AuthConfig::read(&text).ok_or_else(wrong)
 }
 
-/// `allowed` is empty where an endpoint may use every registry.
+/// Fails unless `registry` is in `allowed`. An empty list allows every registry.
 pub fn check_allowed(allowed: &[String], registry: &str) -> Result<(), DockerError> {
     if allowed.is_empty() || allowed.iter().any(|one| one == registry) {
         return Ok(());
@@ -170,7 +173,7 @@ pub async fn search(call: &Call) -> Result<Answer, DockerError> {
     let limit = search::limit(call.query.number("limit")?)?;
     let (registry, term) = search::split_term(call.query.text("term"))?;
     check_allowed(&call.registries().await?, &registry)?;
-    // As for a pull, what is no credentials is none.
+    // As for a pull, ignore malformed credentials.
     let credentials = credentials(call).unwrap_or_default();
     let order = SearchOrder { registry: registry.clone(), term, limit, credentials };
     let request = StreamRequest::SearchRegistry(order);
@@ -180,7 +183,7 @@ pub async fn search(call: &Call) -> Result<Answer, DockerError> {
     Ok(answer::json(StatusCode::OK, &wishes.show(&found)))
 }
 
-/// Has a node ask `registry`, and answers what it found there.
+/// Asks a node to query `registry`, and returns the result.
 async fn query_registry(
     call: &Call,
     registry: &str,
@@ -200,7 +203,7 @@ async fn query_registry(
     }
 }
 
-/// The registry that an address of `docker login` names.
+/// Returns the registry host named by a `docker login` server address.
 fn server(address: &str) -> String {
     let bare = address.split_once("://").map_or(address, |(_, rest)| rest);
     match bare.split('/').next().unwrap_or_default() {
@@ -215,7 +218,7 @@ mod tests {
 
     #[test]
     fn credentials_are_read_in_every_base64() {
-        // {"username":"a?>","password":"b"}, in the alphabet for URLs and in the other.
+        // {"username":"a?>","password":"b"} in URL-safe and in standard base64.
         for text in [
             "eyJ1c2VybmFtZSI6ImE_PiIsInBhc3N3b3JkIjoiYiJ9",
             "eyJ1c2VybmFtZSI6ImE/PiIsInBhc3N3b3JkIjoiYiJ9",

@@ -14,7 +14,7 @@ use berth_model::{Bytes, DockerAction, Image, ImageId};
 use hyper::StatusCode;
 use serde_json::{Value, json};
 
-/// Names that `POST /images/prune` can filter by.
+/// Filters accepted by `POST /images/prune`.
 const PRUNE_FILTERS: &[&str] = &["dangling", "label", "label!", "until"];
 
 pub async fn tag(call: &Call) -> Result<Answer, DockerError> {
@@ -53,7 +53,8 @@ pub async fn delete(call: &Call) -> Result<Answer, DockerError> {
     let reference = reference.filter(|reference| image.references.contains(reference));
     let force = call.query.truth("force");
     let removal = plan(&view, image, &call.name, reference.as_deref(), force)?;
-    // Clean-up commands name images by their IDs, or do not force.
+    // Protect the builder image from bulk clean-up commands, which either name images by ID or do
+    // not use `--force`.
     if let Some((name, _)) = builder_image(&view).filter(|(_, id)| *id == image.id)
         && (removal.whole || removal.references.iter().any(|it| is_same_name(it, &name)))
         && !(force && reference.is_some())
@@ -82,9 +83,10 @@ pub async fn prune(call: &Call) -> Result<Answer, DockerError> {
         view.fleet.images_of(view.endpoint).filter(goes).map(|image| image.id).collect();
     let (mut deleted, mut freed) = (Vec::new(), 0);
     for id in ids {
-        // Each time anew: what one shared with another is freed with the last of them.
+        // Read a fresh view for each image: a shared layer is freed only with the last image that
+        // uses it.
         let view = call.view().await?;
-        // It may have been tagged since the list was made.
+        // The image may have been tagged since the list was built.
         let image = view.fleet.image(view.endpoint, id).filter(|image| !image.removed);
         let Some(image) = image.filter(goes) else { continue };
         let is_builder = builder_image(&view).is_some_and(|(_, builder)| builder == id);
@@ -92,7 +94,7 @@ pub async fn prune(call: &Call) -> Result<Answer, DockerError> {
             continue;
         }
         let name = id.to_string();
-        // With all its names, which is what is asked for here.
+        // A prune removes the image with all of its references.
         let mut removal = plan(&view, image, &name, None, true)?;
         removal.references = image.references.iter().cloned().collect();
         match apply_removal(call, &view, id, &removal, false).await {
@@ -113,7 +115,7 @@ pub async fn prune(call: &Call) -> Result<Answer, DockerError> {
     Ok(answer::json(StatusCode::OK, &said))
 }
 
-/// The name and ID of the image that the endpoint's builder starts from, if it has that image.
+/// Returns the name and ID of the endpoint's builder image, if the endpoint has that image.
 fn builder_image(view: &View) -> Option<(String, ImageId)> {
     let name = view.fleet.endpoint(view.endpoint)?.builder().image;
     let id = view.image(&name).ok()?.id;

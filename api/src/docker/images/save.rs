@@ -15,7 +15,7 @@ use berth_model::{DatastoreId, DockerAction, EndpointId, Host, Image, ImageId};
 use berth_scheduler::Fleet;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// `GET /images/get`.
+/// Serves `GET /images/get`.
 pub async fn many(call: Call) -> Result<Answer, DockerError> {
     let names: Vec<String> = call.query.all("names").to_vec();
     if names.is_empty() {
@@ -24,7 +24,7 @@ pub async fn many(call: Call) -> Result<Answer, DockerError> {
     save(&call, &names).await
 }
 
-/// `GET /images/{name}/get`.
+/// Serves `GET /images/{name}/get`.
 pub async fn one(call: Call) -> Result<Answer, DockerError> {
     let name = call.name.clone();
     save(&call, &[name]).await
@@ -33,7 +33,7 @@ pub async fn one(call: Call) -> Result<Answer, DockerError> {
 async fn save(call: &Call, names: &[String]) -> Result<Answer, DockerError> {
     let view = call.view().await?;
     let mut wanted: BTreeMap<ImageId, (&Image, BTreeSet<String>)> = BTreeMap::new();
-    // In the order in which they were named.
+    // Image IDs in the order in which the client named them.
     let mut order = Vec::new();
     for name in names {
         for (image, tags) in named(&view, name)? {
@@ -75,7 +75,8 @@ async fn save(call: &Call, names: &[String]) -> Result<Answer, DockerError> {
     Ok(send_archive(stream))
 }
 
-/// A host that reaches all of these images, and the datastore where it finds each.
+/// Returns a host that can reach all `images`, and the datastore on which that host finds each
+/// image.
 fn reached<'a>(
     fleet: &'a Fleet,
     endpoint: EndpointId,
@@ -93,7 +94,7 @@ fn reached<'a>(
     Some((host, on(host)?))
 }
 
-/// Has them copied to where the largest is.
+/// Copies the images to the datastore that holds the largest image.
 async fn copy_to_one_datastore(
     call: &Call,
     fleet: &Fleet,
@@ -107,7 +108,8 @@ async fn copy_to_one_datastore(
     Ok(())
 }
 
-/// What a name stands for: one tag, or all tags of a name without one.
+/// Resolves a name to images and their tags. A name without a tag matches all tags of that
+/// repository.
 fn named<'a>(view: &'a View, name: &str) -> Result<Vec<(&'a Image, Vec<String>)>, DockerError> {
     let last = name.rsplit('/').next().unwrap_or_default();
     if let Reference::Tag(full) = reference::parse(name)? {

@@ -1,8 +1,10 @@
-//! Chooses the networks of a new container: those that the client names, or `bridge` by default.
+//! Chooses the networks of a new container: the networks that the client names, or `bridge` by
+//! default.
 //!
 //! ```text
-//!  nic::wishes, ports::read ─► is each network there? ─► NICs without addresses ─► CreateContainer allocates them
-//!                                     └─ only `bridge` is not ─► CreateNetwork ──┘
+//!  nic::requested_networks, ports::read ─► does each network exist? ─► NICs without addresses
+//!                                             └─ only `bridge` is missing ─► CreateNetwork
+//!  then CreateContainer allocates the addresses
 //! ```
 //!
 //! Guarantees: while any host runs a release without networks, a container gets the egress-only
@@ -22,7 +24,7 @@ use berth_model::{Attachments, ContainerId, Image, Network, Nic, PublishedPort, 
 use berth_scheduler::SubmitError;
 use std::net::Ipv4Addr;
 
-/// For one that is to have a network.
+/// Plans the NICs and published ports of a new container whose network mode is not `none`.
 pub fn plan(
     view: &View,
     request: &CreateRequest,
@@ -49,7 +51,8 @@ pub fn plan(
     Ok(NetworkMode::Attached(Box::new(own)))
 }
 
-/// On a container network ports are the container's own, and no address of hosts has them.
+/// Rejects a host address on a published port if the container is on a container network, where
+/// ports are published at the container's own address.
 fn check_ports(view: &View, own: &Attachments) -> Result<(), DockerError> {
     let mut ports = own.ports.iter();
     let Some(port) = ports.find(|port| !port.address.is_unspecified()) else { return Ok(()) };
@@ -62,8 +65,8 @@ fn check_ports(view: &View, own: &Attachments) -> Result<(), DockerError> {
     }
 }
 
-/// The warning for a container that publishes ports but has only internal networks. It is not an
-/// error, because the container may be connected to another network later.
+/// Returns a warning for a container that publishes ports but has only internal networks. This is
+/// not an error, because the container may be connected to another network later.
 pub fn warning(view: &View, network: &NetworkMode) -> Option<String> {
     let own = network.attachments().filter(|own| !own.ports.is_empty())?;
     let is_internal =
@@ -95,11 +98,13 @@ fn before_networks(
     Ok(NetworkMode::Egress)
 }
 
-/// A place on the network that its client calls `name`, as a command has it: the fleet draws what is not said.
+/// Builds the NIC for the network that the client calls `name`. The fleet allocates any addresses
+/// that the client left unspecified.
 pub fn nic(view: &View, name: &str, wish: NicOptions) -> Result<Nic, DockerError> {
     let network = view.network(name)?;
     let NicOptions { address, mac, aliases, links, priority, rates, copied } = wish;
-    // On a container network the fleet generates MAC addresses with this first byte, and clients cannot name one.
+    // On a container network, generated MAC addresses begin with 0x06, and clients may not request
+    // such an address. Drop it if it was copied from another container.
     let is_external = network.kept.is_some_and(|network| network.outer.is_some());
     let mac = mac.filter(|mac| !(copied && is_external && mac[0] == 0x06));
     if network.name == DEFAULT_NETWORK {
@@ -155,7 +160,7 @@ fn linked(view: &View, network: Option<&Network>, other: &str) -> Result<LinkTar
     Ok(LinkTarget::Container(view.container(other)?.id))
 }
 
-/// Makes what a container with these networks needs and nobody made: `bridge`.
+/// Creates the default `bridge` network if the container attaches to it and it does not exist yet.
 pub async fn ensure_default(
     call: &Call,
     view: &View,
@@ -169,7 +174,7 @@ pub async fn ensure_default(
     Ok(())
 }
 
-/// Makes `bridge` if it is not there.
+/// Creates the default `bridge` network if it does not exist.
 pub async fn make_default(call: &Call, view: &View) -> Result<(), DockerError> {
     if view.fleet.network_named(view.endpoint, DEFAULT_NETWORK).is_some() {
         return Ok(());

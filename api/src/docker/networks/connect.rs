@@ -78,7 +78,8 @@ pub async fn connect(mut call: Call) -> Result<Answer, DockerError> {
     Ok(answer::empty(StatusCode::OK))
 }
 
-/// Takes a container off a network that has no address for it, and says so.
+/// Disconnects a container from a network on which DHCP assigned it no address, and returns the
+/// error for the client.
 async fn roll_back(
     call: &Call,
     view: &View,
@@ -118,8 +119,8 @@ pub async fn disconnect(mut call: Call) -> Result<Answer, DockerError> {
     Ok(answer::empty(StatusCode::OK))
 }
 
-/// The network, and its name. One that is gone has its id for a name: the container cannot start until it is
-/// taken off it.
+/// Resolves a network to its ID and name. A removed network can still be named by ID, because the
+/// container cannot start until it is disconnected from that network.
 fn of_container<'a>(
     view: &'a View,
     vm: &ContainerVm,
@@ -147,11 +148,11 @@ async fn read(
 }
 
 /// Waits until a running guest has the networks that the fleet assigns to it. Returns the networks
-/// on which an external DHCP server gave it no address. The node keeps retrying those, and
+/// on which an external DHCP server assigned no address. The node keeps retrying those networks and
 /// configures the others meanwhile.
 async fn settle(call: &Call, id: ContainerId) -> Result<Vec<NetworkId>, DockerError> {
     let fleet = call.newest();
-    // One that is paused follows once it goes on.
+    // A paused container applies the change when it is unpaused.
     let Some(vm) = fleet.container(id).filter(|vm| !vm.is_paused()) else {
         return Ok(Vec::new());
     };
@@ -162,7 +163,7 @@ async fn settle(call: &Call, id: ContainerId) -> Result<Vec<NetworkId>, DockerEr
     let networks = attached.nics.iter().map(|nic| nic.network).collect();
     let request = StreamRequest::AwaitNics { container: id, epoch: vm.epoch, networks };
     match call.docker.streams.carry_out(host, request).await {
-        // It ended meanwhile: its next run has them from the start.
+        // If the run has ended meanwhile, the next run starts with the new networks.
         Ok(())
         | Err(StreamError::Refused(StreamRefusal::NotHere(_) | StreamRefusal::OtherEpoch(_))) => {
             Ok(Vec::new())

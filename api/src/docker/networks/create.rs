@@ -28,7 +28,8 @@ pub async fn create(mut call: Call) -> Result<Answer, DockerError> {
     let view = call.view().await?;
     expect_known(&view)?;
     if new.subnet.is_some() {
-        // Else it could take the addresses that `bridge` is to have.
+        // Create `bridge` first, or the new subnet could take the address range intended for
+        // `bridge`.
         attaching::make_default(&call, &view).await?;
     }
     let unknown: Vec<&String> = new.labels.keys().filter(|it| it.starts_with("berth.")).collect();

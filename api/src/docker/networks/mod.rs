@@ -18,12 +18,12 @@ pub(super) mod show;
 use super::call::View;
 use super::error::DockerError;
 
-/// Longest body.
+/// Maximum request body size.
 const BODY_MAX: usize = 64 << 10;
-/// Ends what is refused until all hosts know networks.
+/// Suffix of the error messages for requests that are refused until all hosts support networks.
 const OLDER_HOSTS: &str = "some hosts run an older release";
 
-/// Whether the cell can have networks by now.
+/// Fails if the cell does not support networks yet.
 fn expect_known(view: &View) -> Result<(), DockerError> {
     if view.fleet.knows_networks() {
         return Ok(());

@@ -25,7 +25,7 @@ pub async fn delete(call: &Call) -> Result<Answer, DockerError> {
     let fixed = |name: &str| {
         DockerError::forbidden(format!("{name} is a pre-defined network and cannot be removed"))
     };
-    // It is in no list here, and clients know it all the same.
+    // berth does not list a `host` network, but clients expect it to exist as a predefined network.
     if call.name == "host" {
         return Err(fixed("host"));
     }
@@ -83,7 +83,8 @@ pub async fn prune(call: &Call) -> Result<Answer, DockerError> {
             Err(error) => return Err(error.into()),
         }
     }
-    // A cell that knows no networks could not read what is told of them.
+    // Publish no event if nothing was removed: a cell without network support could not decode a
+    // network event.
     if removed.is_empty() {
         return Ok(answer::json(StatusCode::OK, &json!({"NetworksDeleted": null})));
     }
@@ -91,7 +92,7 @@ pub async fn prune(call: &Call) -> Result<Answer, DockerError> {
     Ok(answer::json(StatusCode::OK, &json!({"NetworksDeleted": removed})))
 }
 
-/// A prune is about no single one.
+/// Publishes the event for a network prune, which refers to no specific network.
 async fn publish_prune(call: &Call, view: &View) {
     let id = NetworkId::from_bytes([0; 32]);
     let subject =

@@ -23,7 +23,7 @@ use rand::Rng as _;
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 
-/// Longest body.
+/// Maximum request body size.
 const BODY_MAX: usize = 64 << 10;
 
 /// A volume that has yet to be created.
@@ -33,10 +33,10 @@ pub struct PlannedVolume {
     /// The label of `store`.
     pub label: String,
     pub store: VolumeStore,
-    /// The cluster that its label `berth.cluster` names.
+    /// The cluster named by the volume's `berth.cluster` label.
     pub cluster: Option<ClusterId>,
     pub size: Bytes,
-    /// Removed with the container that it is for.
+    /// Whether the volume is anonymous and is removed with its container.
     pub own: bool,
     pub wish: VolumeSettings,
 }
@@ -59,7 +59,7 @@ pub async fn create(mut call: Call) -> Result<Answer, DockerError> {
     Ok(created(volume.name.clone(), &show::summary(&fleet, volume)))
 }
 
-/// Creates a volume that is for no container yet.
+/// Creates a volume that does not belong to a container yet.
 pub async fn standalone(
     call: &Call,
     view: &View,
@@ -70,7 +70,8 @@ pub async fn standalone(
     new.make(call, view.endpoint, place).await
 }
 
-/// One that is there, as large as the label says. Apply refuses what is smaller, or beyond a quota.
+/// Reuses an existing volume, sharing or resizing it as requested. The fleet refuses a smaller
+/// size, or a size that exceeds a quota.
 pub async fn reuse(
     call: &Call,
     volume: &Volume,
@@ -86,7 +87,7 @@ pub async fn reuse(
     Ok(id)
 }
 
-/// Where it goes that is for no container yet.
+/// Chooses the location of a volume that does not belong to a container yet.
 fn place_standalone(
     call: &Call,
     view: &View,
@@ -107,7 +108,8 @@ fn place_standalone(
         .map_err(|explanation| DockerError::no_room("hold the volume", &explanation, ""))
 }
 
-/// The volume that a client names, if it is there.
+/// Returns the existing volume that the client names, if any. Fails if that volume has conflicting
+/// options.
 pub fn find<'a>(view: &'a View, wish: &VolumeSettings) -> Result<Option<&'a Volume>, DockerError> {
     let named = wish.name.as_ref();
     let found = named.and_then(|name| view.fleet.volume_named(view.endpoint, name));
@@ -129,7 +131,8 @@ pub fn find<'a>(view: &'a View, wish: &VolumeSettings) -> Result<Option<&'a Volu
 }
 
 impl PlannedVolume {
-    /// `own`: it is for a container, and goes with it if nobody named it.
+    /// Plans a new volume. `for_container` means that the volume is created for a container, and is
+    /// removed with that container if unnamed.
     pub fn plan(
         view: &View,
         wish: VolumeSettings,
@@ -149,14 +152,15 @@ impl PlannedVolume {
         Ok(PlannedVolume { id, name, label, store, cluster, size, own, wish })
     }
 
-    /// Whether its store depends on the cluster.
+    /// Whether the choice of the volume's store depends on the cluster.
     pub fn needs_cluster(&self, view: &View) -> bool {
         let is_of_cluster = |label| label != DEFAULT_STORE && view.fleet.is_default_store(label);
         self.wish.store() == DEFAULT_STORE
             && view.fleet.volume_stores(view.endpoint).any(|(label, _)| is_of_cluster(label))
     }
 
-    /// Selects its store for `cluster`. Fails if the cluster's hosts cannot reach that store.
+    /// Selects the volume's store for `cluster`. Fails if the cluster's hosts cannot reach that
+    /// store.
     pub fn use_cluster(&mut self, view: &View, cluster: ClusterId) -> Result<(), DockerError> {
         let fleet = &view.fleet;
         let Some(cluster) = fleet.cluster(cluster) else { return Ok(()) };
@@ -184,8 +188,8 @@ impl PlannedVolume {
         Ok(())
     }
 
-    /// Commits the volume. If a concurrent request created one with the same name, that one is
-    /// used.
+    /// Commits the volume. If a concurrent request created a volume with the same name, reuses that
+    /// volume.
     pub async fn make(
         self,
         call: &Call,
@@ -232,7 +236,8 @@ fn size_in(label: &str, store: &VolumeStore, wish: &VolumeSettings) -> Result<By
     }
 }
 
-/// The endpoint's default store, or else that of one of its clusters.
+/// Returns the label of the endpoint's default store, or else of the default store of one of its
+/// clusters.
 pub fn any_default_store(view: &View) -> Option<&str> {
     let mut labels = view.fleet.volume_stores(view.endpoint).map(|(label, _)| label);
     labels.find(|label| view.fleet.is_default_store(label))
@@ -252,7 +257,7 @@ fn store<'a>(view: &'a View, label: &str) -> Result<&'a VolumeStore, DockerError
     })
 }
 
-/// What the engine calls a volume by that has no name: 64 hex digits.
+/// Generates a name for an anonymous volume as Docker Engine does: 64 random hex digits.
 fn anonymous_name() -> String {
     let bytes: [u8; 32] = rand::rng().random();
     bytes.map(|byte| format!("{byte:02x}")).concat()

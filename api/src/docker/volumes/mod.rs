@@ -39,7 +39,7 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-/// How long inspect waits for a host to tell what a volume takes.
+/// How long `docker volume inspect` waits for a host to report a volume's disk usage.
 const USAGE_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) async fn list(call: &Call) -> Result<Answer, DockerError> {
@@ -78,7 +78,8 @@ pub(super) async fn inspect(call: &Call) -> Result<Answer, DockerError> {
     }
     let asked = sizes(call, &view.fleet, std::iter::once(volume));
     let told = tokio::time::timeout(USAGE_TIMEOUT, asked).await.unwrap_or_default();
-    // One that nobody used yet has no disk, and is shown as its create and the list show it.
+    // A volume that was never used has no disk, so omit `UsageData`, as the create and list
+    // responses do.
     if told.values().any(|size| *size > Bytes::ZERO) {
         shown["UsageData"] = show::usage(&view.fleet, volume, &told);
     }
@@ -118,7 +119,7 @@ pub(super) async fn delete(call: &Call) -> Result<Answer, DockerError> {
 
 pub(super) async fn prune(call: &Call) -> Result<Answer, DockerError> {
     let filters = Filters::parse(call.query.text("filters"), &["all", "label", "label!"])?;
-    // Clients of before API 1.42 mean those with names, too.
+    // Before API 1.42, prune also removes named volumes.
     let all = filters.truth("all")?.unwrap_or(false) || call.version.is_before(42);
     let view = call.view().await?;
     let goes = |volume: &&Volume| {
@@ -140,7 +141,8 @@ pub(super) async fn prune(call: &Call) -> Result<Answer, DockerError> {
             Err(error) => return Err(error.into()),
         }
     }
-    // A cell that knows no volumes could not read what is told of them.
+    // Publish no event if nothing was removed: a cell without volume support could not decode a
+    // volume event.
     if !removed.is_empty() {
         let subject = DockerEventSubject::Volume { name: String::new() };
         let told = DockerEventBody { subject, deed: DockerAction::Pruned { reclaimed } };
@@ -150,8 +152,8 @@ pub(super) async fn prune(call: &Call) -> Result<Answer, DockerError> {
     Ok(answer::json(StatusCode::OK, &shown))
 }
 
-/// Removes volumes that were made for a container alone, unless others use them. What remains is there for
-/// `docker volume prune`.
+/// Removes a container's anonymous volumes, unless other containers use them. Remaining volumes are
+/// left for `docker volume prune`.
 pub(super) async fn remove_own(call: &Call, view: &View, spec: &ContainerSpec) {
     for id in spec.all_volumes() {
         if view.fleet.volume(id).is_some_and(|volume| spec.removes(volume)) {
@@ -160,7 +162,8 @@ pub(super) async fn remove_own(call: &Call, view: &View, spec: &ContainerSpec) {
     }
 }
 
-/// Removes one that nobody asks for; nobody would hear why it stays.
+/// Removes a volume as implicit clean-up. Failures are not returned, because no client requested
+/// the removal.
 async fn remove_unused(call: &Call, view: &View, id: VolumeId) {
     match remove(call, view, id).await {
         Ok(()) | Err(SubmitError::Rejected(_)) => {}
@@ -174,7 +177,8 @@ async fn remove(call: &Call, view: &View, id: VolumeId) -> Result<(), SubmitErro
     Ok(())
 }
 
-/// What volumes take on their datastores, as far as a host can tell.
+/// Returns each volume's disk usage on its datastore, omitting volumes whose usage no host could
+/// report.
 pub(super) async fn sizes<'a>(
     call: &Call,
     fleet: &Fleet,
@@ -206,7 +210,8 @@ pub(super) async fn sizes<'a>(
     sizes
 }
 
-/// Whether an NFS server answers a host, whose address containers on it have there, too. `None` if no host can tell.
+/// Checks whether an NFS server responds to a host. Containers reach the server from their host's
+/// address, so the result applies to them too. Returns `None` if no host can run the check.
 async fn nfs_server(call: &Call, fleet: &Fleet, server: Ipv4Addr) -> Option<&'static str> {
     let host = fleet.hosts().find(|host| is_there(host))?;
     match call.docker.streams.carry_out(host, StreamRequest::NfsServer(server)).await {
@@ -219,7 +224,8 @@ async fn nfs_server(call: &Call, fleet: &Fleet, server: Ipv4Addr) -> Option<&'st
     }
 }
 
-/// The volume of pushed files always is: on Docker Engine, the sources of bind mounts are no volumes.
+/// Whether a volume is in use. The volume of pushed files always counts as used, because on Docker
+/// Engine the sources of bind mounts are not volumes and are never pruned.
 fn is_used(fleet: &Fleet, volume: &Volume) -> bool {
     volume.name == FILES_VOLUME || fleet.volume_users(volume.id).next().is_some()
 }

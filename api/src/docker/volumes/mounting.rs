@@ -2,9 +2,9 @@
 //! delta disk.
 //!
 //! ```text
-//!  -v, --mount ─► --volumes-from ─► declared by the client ─► declared by the image     the first at a path counts
-//!   by name: is it there? ─ no ─┐    └──── one of its own ────┘
-//!                               └─► place::choose, all at once ─► CreateVolume each ─► CreateContainer
+//!  precedence per path: -v, --mount ─► --volumes-from ─► declared by the client ─► declared by the image
+//!  missing named volumes ─┬─► place::choose, all at once ─► CreateVolume each ─► CreateContainer
+//!  anonymous volumes ─────┘
 //! ```
 //!
 //! Guarantees: if the create fails, the anonymous volumes created for it are removed. Named volumes
@@ -35,14 +35,14 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The mounts of a new container, and the volumes to create or grow for it.
 #[derive(Default)]
 pub struct MountPlan {
-    /// By path.
+    /// The mounts, keyed by container path.
     mounts: BTreeMap<String, Mount>,
     devices: Vec<Mount>,
-    /// Mounted, and still to be made.
+    /// Mounted volumes that must still be created.
     new: Vec<PlannedVolume>,
-    /// Mounted, there, and still to be grown or shared.
+    /// Mounted volumes that exist but must still be resized or shared.
     growing: Vec<(Volume, VolumeSettings)>,
-    /// Made for this container alone.
+    /// Anonymous volumes that were created for this container.
     own: Vec<VolumeId>,
 }
 
@@ -59,7 +59,8 @@ impl MountPlan {
         for (path, wish) in wishes.volumes {
             planned.mount(view, path, wish)?;
         }
-        // Of several that have something at one path the last counts, as with the engine.
+        // As in Docker Engine, if several `--volumes-from` containers mount the same path, the last
+        // container wins.
         for (name, read_only) in wishes.from.iter().rev() {
             planned.share(&view.fleet, view.container(name)?, name, *read_only, &wishes.memory)?;
         }
@@ -108,7 +109,7 @@ impl MountPlan {
         {
             self.growing.push((found.clone(), volume.clone()));
         }
-        // The same new one may be wanted at two paths.
+        // A new volume may be mounted at two paths.
         let same = self.new.iter().find(|new| Some(&new.name) == volume.name.as_ref());
         let differs = |wish: &VolumeSettings| {
             wish.options != volume.options || wish.capacity != volume.capacity
@@ -144,7 +145,7 @@ impl MountPlan {
         Ok(())
     }
 
-    /// Mounts what another container has, where nothing else is.
+    /// Implements `--volumes-from`: adds another container's mounts at paths that are still free.
     fn share(
         &mut self,
         fleet: &Fleet,
@@ -180,8 +181,9 @@ impl MountPlan {
         Ok(())
     }
 
-    /// The cluster to pin the container to: the one that its labels or those of its new volumes name.
-    /// Otherwise the endpoint's default, unless a volume binds the container elsewhere.
+    /// Returns the cluster to pin the container to: the cluster named by the labels of the
+    /// container or of its new volumes. Otherwise returns the endpoint's default cluster, unless a
+    /// volume ties the container to another cluster.
     pub fn cluster(
         &self,
         view: &View,
@@ -200,7 +202,7 @@ impl MountPlan {
         }
         let Some(default) = cluster::default_of(fleet, view.endpoint) else { return Ok(None) };
         let existing = self.mounts.values().filter_map(|mount| match mount {
-            // A shared volume is reached from every cluster.
+            // A shared volume is reachable from every cluster.
             Mount::Volume(mount) => fleet.volume(mount.volume).filter(|it| !it.is_shared()),
             Mount::Own(_) | Mount::Device(_) | Mount::Copy(_) => None,
         });
@@ -212,7 +214,7 @@ impl MountPlan {
         Ok(fits.then_some(default))
     }
 
-    /// As `ContainerSpec::volumes` has them.
+    /// Returns the mounts encoded for `ContainerSpec::volumes`.
     pub fn texts(&self) -> Vec<String> {
         self.all().map(Mount::text).collect()
     }
@@ -221,8 +223,8 @@ impl MountPlan {
         self.mounts.values().chain(&self.devices)
     }
 
-    /// Makes the volumes that are not there yet, where a container of this spec can have them, and grows
-    /// those that are to.
+    /// Creates the missing volumes in locations that a container with `spec` can reach, and resizes
+    /// or shares existing volumes as requested.
     pub async fn make(
         &mut self,
         call: &Call,
@@ -249,7 +251,7 @@ impl MountPlan {
         Ok(())
     }
 
-    /// One for each new volume.
+    /// Chooses a location for each new volume.
     fn places(
         &mut self,
         call: &Call,
@@ -260,7 +262,7 @@ impl MountPlan {
         let mounted = spec.mounted();
         let there: Vec<&Volume> = mounted.keys().filter_map(|id| fleet.volume(*id)).collect();
         self.check(&there, has_external_access(fleet, &spec.network))?;
-        // A host that reaches the volumes has to reach its networks, too.
+        // A host that reaches the volumes must also reach the container's networks.
         let (mut demand, labels) = (fleet.demand_with_networks(spec), &spec.labels);
         place::choose_stores(view, &mut demand, labels, &there, &mut self.new)?;
         let wanted = self.new.iter().map(|new| (new.name.as_str(), &new.store, new.size));
@@ -273,7 +275,8 @@ impl MountPlan {
         )
     }
 
-    /// What no container VM can have.
+    /// Rejects too many disk volumes, and NFS volumes in a container without external network
+    /// access.
     fn check(&self, there: &[&Volume], reaches_out: bool) -> Result<(), DockerError> {
         let found = there.iter().map(|volume| (&volume.name, volume.datastore().is_some()));
         let new = self.new.iter().map(|new| {
@@ -296,7 +299,8 @@ impl MountPlan {
         }
     }
 
-    /// Replaces a planned volume with the one that a concurrent request created.
+    /// Replaces a planned volume's ID in the mounts, in case a concurrent request created the
+    /// volume first.
     fn exchange(&mut self, planned: VolumeId, made: VolumeId) {
         for mount in self.mounts.values_mut() {
             if let Mount::Volume(mount) = mount
@@ -307,7 +311,7 @@ impl MountPlan {
         }
     }
 
-    /// The container was not made.
+    /// Removes the anonymous volumes that were created for a container whose creation failed.
     pub async fn take_back(&self, call: &Call, view: &View) {
         for id in &self.own {
             remove_unused(call, view, *id).await;
@@ -315,12 +319,12 @@ impl MountPlan {
     }
 }
 
-/// Whether a container with these networks reaches more than others on them.
+/// Whether a container with these networks can reach addresses outside those networks.
 fn has_external_access(fleet: &Fleet, network: &NetworkMode) -> bool {
     match network {
         NetworkMode::None => false,
         NetworkMode::Egress => true,
-        // One that is not there yet is `bridge`.
+        // A network that does not exist yet can only be `bridge`, which is not internal.
         NetworkMode::Attached(attached) => attached
             .nics
             .iter()

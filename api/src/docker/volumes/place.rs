@@ -19,11 +19,12 @@ use berth_scheduler::{Fleet, Scheduler};
 use berth_scheduler_core::placement::{Guides, PlacementQuery, scan};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Hosts that a refusal names of each datastore.
+/// Maximum number of hosts that a refusal message lists per datastore.
 const NAMED_MAX: usize = 4;
 
-/// A place for each of `wanted`, which are named, on hosts that also reach `beside` and can take `demand`. On
-/// NFS a volume is the directory of its name among those of its endpoint, also if that has files already.
+/// Chooses a location for each of `new_volumes`, given as (name, store, size), such that some host
+/// can reach all of them and `existing`, and can satisfy `demand`. An NFS volume is the directory
+/// `<endpoint>/<name>`, even if that directory already contains files.
 pub fn choose(
     scheduler: &Scheduler,
     fleet: &Fleet,
@@ -37,7 +38,7 @@ pub fn choose(
         |(name, store, size): &(&str, &VolumeStore, Bytes)| store.place.disk_demand(name, *size);
     let new: Vec<DiskDemand> = wanted.iter().filter_map(disk).collect();
     let mut chosen = Vec::new();
-    // Where every place is given, there is nothing to ask.
+    // Skip the placement query if every disk already has a fixed datastore.
     if new.iter().any(|disk| disk.datastore.is_none()) {
         let disks = new.into_iter().chain(beside.iter().filter_map(|volume| existing_disk(volume)));
         let demand = Demand { disks: disks.collect(), ..on_capable_hosts(demand) };
@@ -62,8 +63,8 @@ pub fn choose(
     Ok(places.collect())
 }
 
-/// Selects the stores of new volumes for the demand's cluster. If the demand has none and a store
-/// depends on it, the best cluster is chosen first and set in the demand.
+/// Selects the stores of new volumes for the demand's cluster. If the demand names no cluster and a
+/// store depends on the cluster, first chooses the best cluster and sets it in the demand.
 pub fn choose_stores(
     view: &View,
     demand: &mut Demand,
@@ -96,7 +97,8 @@ pub fn choose_stores(
     }
 }
 
-/// False if the store is on one datastore, which no host of the cluster reaches.
+/// Whether `cluster` can use `store`. False only if the store is on a single datastore that no host
+/// of the cluster reaches.
 pub fn serves(fleet: &Fleet, store: &VolumeStore, cluster: ClusterId) -> bool {
     match store.place {
         StorePlace::Datastore { datastore, .. } => {
@@ -106,7 +108,8 @@ pub fn serves(fleet: &Fleet, store: &VolumeStore, cluster: ClusterId) -> bool {
     }
 }
 
-/// What a container asks of a place with its volumes and networks, as apply will have it.
+/// Returns a container's placement demand including its volumes and networks, as the fleet computes
+/// it when applying the create.
 pub fn demand(fleet: &Fleet, spec: &ContainerSpec) -> Demand {
     let (mounted, demand) = (spec.mounted(), fleet.demand_with_networks(spec));
     if mounted.is_empty() {
@@ -126,7 +129,8 @@ pub fn reaches(fleet: &Fleet, host: &Host, spec: &ContainerSpec) -> bool {
         && datastores.all(|id| host.facts.datastores.contains_key(&id))
 }
 
-/// What a refusal of a container adds: where its volumes bind it to. Nothing where it has none.
+/// Returns the suffix for a placement refusal that lists where the container's volumes are stored.
+/// Empty if the container has no disk volumes.
 pub fn location_hint(fleet: &Fleet, spec: &ContainerSpec) -> String {
     let told = spec.all_volumes().filter_map(|id| {
         let volume = fleet.volume(id)?;
@@ -144,7 +148,7 @@ pub fn location_hint(fleet: &Fleet, spec: &ContainerSpec) -> String {
     format!("; its volumes are on: {}", told.join(", "))
 }
 
-/// `hosts h1, h2`; of many the first ones.
+/// Formats host names as `hosts h1, h2`, truncating a long list.
 fn list_hosts(hosts: Vec<&str>) -> String {
     let more = hosts.len().saturating_sub(NAMED_MAX);
     match hosts.as_slice() {
@@ -155,9 +159,9 @@ fn list_hosts(hosts: Vec<&str>) -> String {
     }
 }
 
-/// The disk of a volume that is there, where it takes no more room.
+/// Returns the disk demand of an existing volume: its datastore, with no additional space.
 fn existing_disk(volume: &Volume) -> Option<DiskDemand> {
-    // Only its file server has to reach a shared volume.
+    // Only the file server needs to reach a shared volume's datastore.
     let datastore = Some(volume.datastore().filter(|_| !volume.is_shared())?);
     Some(DiskDemand { name: volume.name.clone(), datastore, ..DiskDemand::default() })
 }

@@ -20,8 +20,9 @@ const SERVICE: &str = "com.docker.compose.service";
 const NUMBER: &str = "com.docker.compose.container-number";
 const ONE_OFF: &str = "com.docker.compose.oneoff";
 
-/// Shares the disks that `vm` and another container of its Compose project could not both attach.
-/// Compose creates all containers before it starts one, so call this before a start.
+/// Converts to shared volumes the disks that `vm` and another container of its Compose project
+/// could not both attach. Call this before a start, because Compose creates all containers before
+/// it starts any.
 pub async fn share_within_project(
     call: &Call,
     view: &View,
@@ -42,7 +43,8 @@ pub async fn share_within_project(
         let is_disk = fleet.volume(id).is_some_and(|volume| volume.datastore().is_some());
         if is_disk && fleet.volume_users(id).any(conflicts) && is_supported() {
             match call.submit(view.endpoint, CommandBody::ShareVolume { id }).await {
-                // A running container has the disk. If that is a conflict, the start reports it.
+                // `InUse` means that a running container has the disk attached. If that is a
+                // conflict, the start reports it.
                 Ok(_) | Err(SubmitError::Rejected(Rejection::InUse { .. })) => {}
                 Err(error) => return Err(error.into()),
             }
@@ -51,7 +53,8 @@ pub async fn share_within_project(
     Ok(())
 }
 
-/// A warning for each mount that a new container and another one write from separate kernels.
+/// Returns a warning for each mount that the new container and another container would both write
+/// from separate kernels.
 pub fn second_writer_warnings(fleet: &Fleet, vm: &ContainerVm) -> Vec<String> {
     let labels = &vm.spec.labels;
     let warning = |mount: VolumeMount| {
@@ -91,8 +94,8 @@ fn written(vm: &ContainerVm) -> impl Iterator<Item = VolumeMount> {
     })
 }
 
-/// Whether two containers are different services or replicas of one project. A container and its
-/// replacement are not, nor are a service and its own one-off container.
+/// Whether two containers are different services or different replicas of one Compose project.
+/// False for a container and its replacement, and for a service and its own one-off container.
 fn run_together(one: &BTreeMap<String, String>, other: &BTreeMap<String, String>) -> bool {
     let differs = |label| one.get(label) != other.get(label);
     let is_one_off = [one, other].iter().any(|it| it.get(ONE_OFF).is_some_and(|it| it == "True"));
@@ -101,7 +104,8 @@ fn run_together(one: &BTreeMap<String, String>, other: &BTreeMap<String, String>
         && (differs(SERVICE) || differs(NUMBER) && !is_one_off)
 }
 
-/// A stopped container is not on storage networks, so a copy cannot reach its shared volumes.
+/// Rejects a copy to or from a shared volume of a stopped container, which is not connected to the
+/// storage networks.
 pub fn check_offline_access(
     fleet: &Fleet,
     vm: &ContainerVm,
@@ -137,7 +141,7 @@ pub fn check_offline_access(
     Ok(())
 }
 
-/// The spec for an offline inspection, which is on no storage network.
+/// Returns the spec for an offline inspection, without shared volumes and their storage networks.
 pub fn without_shared_volumes(spec: &ContainerSpec) -> ContainerSpec {
     let mut spec = spec.clone();
     spec.volumes

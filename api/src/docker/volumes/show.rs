@@ -7,9 +7,10 @@ use berth_scheduler::Fleet;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
-/// Alike in all answers: clients look in the list, and in inspect, for what a create told.
+/// Renders a volume. Create, list and inspect all use this form, because clients compare their
+/// responses.
 pub fn summary(fleet: &Fleet, volume: &Volume) -> Value {
-    // As the engine says nothing.
+    // Like Docker Engine, render an empty map as `null`.
     let said = |pairs: &BTreeMap<String, String>| match pairs.is_empty() {
         true => Value::Null,
         false => json!(pairs),
@@ -25,7 +26,8 @@ pub fn summary(fleet: &Fleet, volume: &Volume) -> Value {
     })
 }
 
-/// Where it lies: in no file system of the client's, whatever Docker calls it.
+/// Returns the volume's location for Docker's `Mountpoint` field. The value is not a path in the
+/// client's file system.
 pub fn mountpoint(fleet: &Fleet, volume: &Volume) -> String {
     match &volume.place {
         VolumePlace::Disk { datastore, folder } => {
@@ -38,16 +40,18 @@ pub fn mountpoint(fleet: &Fleet, volume: &Volume) -> String {
     }
 }
 
-/// What Docker has no member for. Without a host in `hosts`, nothing can start that mounts it.
+/// Returns the berth-specific status of a volume. If `hosts` is empty, no container that mounts the
+/// volume can start.
 ///
-/// For inspect alone, as a driver's is with the engine: some clients can read no list that has any.
+/// Only inspect includes this status, as with a driver's status in Docker Engine, because some
+/// clients cannot parse a volume list that contains it.
 pub fn status(fleet: &Fleet, volume: &Volume) -> Value {
     let datastore = volume.datastore().and_then(|id| fleet.datastore(id));
     let hosts = datastore.iter().flat_map(|found| found.hosts.iter());
     let hosts = hosts.filter_map(|id| fleet.host(*id));
     let connected = hosts.filter(|host| matches!(host.state, HostState::Connected { .. }));
     let users = || fleet.volume_users(volume.id);
-    // A directory of NFS is had by many at once.
+    // An NFS volume has no holder, because many containers can mount it at once.
     let holder =
         fleet.direct_users(volume.id).find(|vm| datastore.is_some() && vm.state.holds_volumes());
     json!({
@@ -62,7 +66,7 @@ pub fn status(fleet: &Fleet, volume: &Volume) -> Value {
     })
 }
 
-/// -1 is Docker's word for a size that nobody can tell.
+/// Renders a volume's `UsageData`. Docker uses -1 for an unknown size.
 pub fn usage(fleet: &Fleet, volume: &Volume, sizes: &BTreeMap<VolumeId, Bytes>) -> Value {
     let size = sizes.get(&volume.id).map_or(json!(-1), |size| json!(size.0));
     json!({"Size": size, "RefCount": fleet.volume_users(volume.id).count()})

@@ -6,7 +6,7 @@ use berth_model::container::guest_operation::PathInfo;
 use chrono::{DateTime, SecondsFormat};
 use serde_json::json;
 
-/// Bits of Go's `FileMode`, which the engine sends instead of the kernel's.
+/// Maps the kernel's file type bits to the bits of Go's `FileMode`, which Docker Engine sends.
 const KINDS: [(u32, u32); 6] = [
     (0o040000, 1 << 31),
     (0o120000, 1 << 27),
@@ -17,7 +17,7 @@ const KINDS: [(u32, u32); 6] = [
 ];
 const FLAGS: [(u32, u32); 3] = [(0o4000, 1 << 23), (0o2000, 1 << 22), (0o1000, 1 << 20)];
 
-/// The value of `X-Docker-Container-Path-Stat`.
+/// Returns the value of the `X-Docker-Container-Path-Stat` header.
 pub fn path_stat(path: &PathInfo) -> String {
     let (seconds, nanoseconds) = path.modified;
     let time = DateTime::from_timestamp(seconds, nanoseconds).unwrap_or_default();

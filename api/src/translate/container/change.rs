@@ -6,17 +6,18 @@ use crate::translate::{Invalid, time};
 use serde_json::{Map, Value, json};
 
 const KNOWN: &str = "CMD, ENTRYPOINT, ENV, EXPOSE, HEALTHCHECK, LABEL, ONBUILD, STOPSIGNAL, USER, VOLUME and WORKDIR";
-/// The shortest time that a health check may be given, in nanoseconds.
+/// Minimum duration of a health check setting, in nanoseconds.
 const HEALTH_MIN: u64 = 1_000_000;
 
-/// Applies instructions to `config`, the part of that name of an image's document, in their order.
+/// Applies Dockerfile instructions in order to `config`, the `config` object of an image's
+/// document.
 pub fn apply(config: &mut Map<String, Value>, changes: &[String]) -> Result<(), Invalid> {
     let mut commanded = false;
     instructions(changes).iter().try_for_each(|one| apply_one(config, one, &mut commanded))
 }
 
-/// One a line, as in a Dockerfile: a backslash at its end joins the next to it; blank lines and
-/// comments say nothing.
+/// Splits changes into instructions as in a Dockerfile: one per line, with a trailing backslash
+/// continuing the line. Skips blank lines and comments.
 fn instructions(changes: &[String]) -> Vec<String> {
     let mut found = Vec::new();
     let mut begun = String::new();
@@ -36,7 +37,7 @@ fn instructions(changes: &[String]) -> Vec<String> {
     found
 }
 
-/// `commanded`: one of the instructions before said what is run.
+/// Applies one instruction. `has_cmd` records whether an earlier instruction was `CMD`.
 fn apply_one(
     config: &mut Map<String, Value>,
     instruction: &str,
@@ -49,7 +50,8 @@ fn apply_one(
     if rest.is_empty() {
         return Err(Invalid::bad(format!("{word} requires at least one argument: {text:?}")));
     }
-    // As it is before the instruction, also for the second of two variables.
+    // Expansion uses the environment from before the instruction, even if the instruction sets
+    // several variables.
     let environment = config.get("Env").and_then(Value::as_array).cloned().unwrap_or_default();
     let expand = |text: &str| expand(text, &environment);
     match word.as_str() {
@@ -62,7 +64,7 @@ fn apply_one(
             let command = command(config, rest);
             set(config, "Entrypoint", command);
             if !*commanded {
-                // It was for the entrypoint before.
+                // Drop the inherited command, which was meant for the previous entrypoint.
                 config.remove("Cmd");
             }
         }
@@ -125,7 +127,7 @@ fn apply_one(
     Ok(())
 }
 
-/// `80`, `53/udp`, `8000-8010`.
+/// Expands an `EXPOSE` argument such as `80`, `53/udp` or `8000-8010` into `port/protocol` entries.
 fn ports(text: &str) -> Result<impl Iterator<Item = String>, Invalid> {
     let wrong = || Invalid::bad(format!("invalid containerPort: {text}"));
     let (range, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
@@ -142,7 +144,7 @@ fn ports(text: &str) -> Result<impl Iterator<Item = String>, Invalid> {
     Ok((first..=last).map(move |port| format!("{port}/{protocol}")))
 }
 
-/// `NONE`, or `--interval=30s CMD curl localhost`.
+/// Parses the arguments of `HEALTHCHECK`, such as `NONE` or `--interval=30s CMD curl localhost`.
 fn health_check(text: &str) -> Result<Value, Invalid> {
     let mut check = Map::new();
     let mut rest = text;
@@ -180,9 +182,9 @@ fn health_check(text: &str) -> Result<Value, Invalid> {
     Ok(Value::Object(check))
 }
 
-/// In nanoseconds; `0s` says nothing.
+/// Parses a duration into nanoseconds. `0s` means unset.
 fn duration(flag: &str, text: &str) -> Result<u64, Invalid> {
-    // Configs hold it with a sign.
+    // Image configs store durations as signed 64-bit integers.
     match time::duration_ns(text).filter(|span| i64::try_from(*span).is_ok()) {
         Some(span) if span == 0 || span >= HEALTH_MIN => Ok(span),
         Some(_) => Err(Invalid::bad(format!("HEALTHCHECK --{flag}: cannot be less than 1ms"))),
@@ -210,7 +212,7 @@ fn map<'a>(config: &'a mut Map<String, Value>, name: &str) -> &'a mut Map<String
     held.as_object_mut().expect("it was just made one")
 }
 
-/// A list in JSON, or a line for the image's shell.
+/// Parses a command in exec form (a JSON array) or in shell form, which runs in the image's shell.
 fn command(config: &Map<String, Value>, text: &str) -> Value {
     if let Ok(words) = serde_json::from_str::<Vec<String>>(text) {
         return json!(words);

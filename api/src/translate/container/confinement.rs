@@ -63,13 +63,13 @@ pub fn read(host: &HostConfig) -> Result<Confinement, Invalid> {
     })
 }
 
-/// 0 and -1 are no limit.
+/// Converts `PidsLimit`, where 0 and -1 mean no limit.
 pub fn pids_limit(limit: Option<i64>) -> Option<u64> {
     limit.and_then(|limit| u64::try_from(limit).ok()).filter(|limit| *limit > 0)
 }
 
-/// As the engine reckons: `ALL` in one list makes the other the exceptions, and what is both dropped
-/// and added is there.
+/// Computes the capability set as Docker Engine does. If one list contains `ALL`, the other list
+/// holds the exceptions. Otherwise a capability that is both dropped and added is granted.
 fn capabilities(adds: &[String], drops: &[String]) -> Result<Capabilities, Invalid> {
     let read = |list: &str, names: &[String]| -> Result<(bool, Capabilities), Invalid> {
         let (mut all, mut set) = (false, Capabilities::NONE);
@@ -94,8 +94,9 @@ fn capabilities(adds: &[String], drops: &[String]) -> Result<Capabilities, Inval
     })
 }
 
-/// Whether new privileges are ruled out. What would loosen a filter that is not there is true
-/// already; what would set one is refused.
+/// Parses `--security-opt` and returns whether `no-new-privileges` is set. Options that disable
+/// seccomp, AppArmor or SELinux are accepted, since the guest applies no such profile. Options that
+/// set a profile are refused.
 fn security(options: &[String]) -> Result<bool, Invalid> {
     let mut no_new_privileges = false;
     for option in options {
@@ -120,7 +121,7 @@ fn ulimit(wish: &UlimitRequest) -> Result<Ulimit, Invalid> {
     let known = UlimitResource::ALL.iter().find(|(name, _)| *name == wish.name);
     let (_, resource) =
         known.ok_or_else(|| Invalid::bad(format!("invalid ulimit type: {}", wish.name)))?;
-    // -1 is without limit.
+    // -1 means unlimited.
     let limit = |value: i64| u64::try_from(value).ok();
     let (soft, hard) = (limit(wish.soft), limit(wish.hard));
     if hard.is_some_and(|hard| soft.is_none_or(|soft| soft > hard)) {
@@ -132,7 +133,8 @@ fn ulimit(wish: &UlimitRequest) -> Result<Ulimit, Invalid> {
     Ok(Ulimit { resource: *resource, soft, hard })
 }
 
-/// The kernel is the container's own, so that its swappiness is a setting like others.
+/// Sysctl that implements `--memory-swappiness`, which works because the container has its own
+/// kernel.
 const SWAPPINESS: &str = "vm.swappiness";
 
 fn sysctls(host: &HostConfig) -> Result<BTreeMap<String, String>, Invalid> {
@@ -162,13 +164,14 @@ fn sysctls(host: &HostConfig) -> Result<BTreeMap<String, String>, Invalid> {
     Ok(asked)
 }
 
-/// A list as the kernel reads it: `0-2,4`. Which there are is known once the size is.
+/// Validates the syntax of a kernel CPU list such as `0-2,4`. The CPU numbers are checked later,
+/// once the VM's size is known.
 pub fn cpus(list: &str) -> Result<String, Invalid> {
     highest_cpu(list)?;
     Ok(list.to_owned())
 }
 
-/// The highest number in such a list; `None` for an empty one.
+/// Returns the highest CPU number in a kernel CPU list, or `None` for an empty list.
 pub fn highest_cpu(list: &str) -> Result<Option<u64>, Invalid> {
     let wrong = || Invalid::bad(format!("invalid value {list:?} for cpuset cpus"));
     let mut highest = None;
@@ -184,7 +187,7 @@ pub fn highest_cpu(list: &str) -> Result<Option<u64>, Invalid> {
     Ok(highest)
 }
 
-/// Each stands in a line of a file.
+/// Rejects control characters in values that are written to a line of a configuration file.
 fn words(name: &str, words: Vec<String>) -> Result<Vec<String>, Invalid> {
     let broken = words.iter().find(|word| word.contains(|c: char| c.is_control()));
     match broken {

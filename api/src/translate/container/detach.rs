@@ -5,7 +5,7 @@ use crate::translate::Invalid;
 /// `ctrl-p,ctrl-q`, Docker's default.
 const DEFAULT: [u8; 2] = [0x10, 0x11];
 
-/// Watches a stream of keys for the sequence that detaches.
+/// Scans terminal input for the detach key sequence.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DetachKeys {
     keys: Vec<u8>,
@@ -19,7 +19,8 @@ impl Default for DetachKeys {
 }
 
 impl DetachKeys {
-    /// Keys by commas: a letter, or `ctrl-` with a letter or one of `@[\]^_`.
+    /// Parses a comma-separated key sequence. Each key is a single character, or `ctrl-` followed
+    /// by a letter or one of `@[\]^_`.
     pub fn parse(text: &str) -> Result<Self, Invalid> {
         if text.is_empty() {
             return Ok(Self::default());
@@ -41,8 +42,8 @@ impl DetachKeys {
         }
     }
 
-    /// What of `input` is for the process, and whether the client detaches. Keys that may yet
-    /// become the sequence are held back until it is clear that they do not.
+    /// Returns the bytes of `input` to pass to the process, and whether the client detached. A
+    /// partial match of the sequence is withheld until it completes or fails.
     pub fn filter(&mut self, input: &[u8]) -> (Vec<u8>, bool) {
         let mut out = Vec::with_capacity(input.len());
         for byte in input {

@@ -1,4 +1,5 @@
-//! `--device` and `--device-cgroup-rule`. They name devices of the guest's kernel; the host's are out of reach.
+//! `--device` and `--device-cgroup-rule`. Both refer to devices of the guest kernel. Host devices
+//! are not accessible.
 
 use super::request::HostConfig;
 use crate::translate::Invalid;
@@ -6,7 +7,8 @@ use crate::translate::volume::mounts::clean;
 use berth_model::container::device::{Device, DeviceKind};
 use serde::Deserialize;
 
-/// Most devices and rules of one container: each becomes a few instructions of the guest's device filter.
+/// Maximum number of devices and rules per container. Each adds a few instructions to the guest's
+/// device filter.
 const DEVICES_MAX: usize = 256;
 const LOOP_MAJOR: u32 = 7;
 
@@ -81,7 +83,7 @@ fn find(path: &str) -> Option<(DeviceKind, u32, u32)> {
     Some((DeviceKind::Block, LOOP_MAJOR, number.into()))
 }
 
-/// `c 10:200 rwm`, `b 7:* rw`, `a *:* m`.
+/// Parses a device cgroup rule such as `c 10:200 rwm`, `b 7:* rw` or `a *:* m`.
 fn rule(text: &str) -> Option<Device> {
     let [kind, numbers, mode] = text.split(' ').collect::<Vec<_>>()[..] else { return None };
     let kind = match kind {
@@ -111,7 +113,7 @@ mod tests {
     use super::*;
     use serde_json::{Value, json};
 
-    /// Each device as `kind major:minor access path`.
+    /// Parses a `HostConfig` and formats each device as `kind major:minor access path`.
     fn check(host: Value) -> Result<Vec<String>, String> {
         let devices = read(&serde_json::from_value(host).unwrap()).map_err(|e| e.to_string())?;
         let show = |Device { kind, major, minor, access, path }: Device| {

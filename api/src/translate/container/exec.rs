@@ -39,12 +39,12 @@ pub struct ExecStart {
     pub console_size: Option<[u16; 2]>,
 }
 
-/// Reads a checked body; what has the wrong type is named.
+/// Deserializes a body that passed the field checks. Fails if a field has the wrong type.
 pub fn read<T: serde::de::DeserializeOwned>(checked: Value) -> Result<T, Invalid> {
     serde_json::from_value(checked).map_err(|error| Invalid::bad(format!("invalid JSON: {error}")))
 }
 
-/// What is to run, the container's own where the client says nothing.
+/// Builds the exec's spec. Settings that the client omits are inherited from the container.
 pub fn spec(create: ExecCreate, vm: &ContainerVm) -> Result<ExecSpec, Invalid> {
     let own = &vm.spec;
     let confinement = own.confinement();
@@ -89,20 +89,22 @@ pub fn spec(create: ExecCreate, vm: &ContainerVm) -> Result<ExecSpec, Invalid> {
     })
 }
 
-/// Its command line, as events show it.
+/// Returns the exec's command line as shown in events.
 pub fn command(spec: &ExecSpec) -> String {
     spec.process.arguments.join(" ")
 }
 
-/// Whether all output comes from a terminal, unframed.
+/// Whether the exec has a terminal, whose output is not multiplexed.
 pub fn has_terminal(spec: &ExecSpec) -> bool {
     matches!(spec.process.stdio, Stdio::Terminal { .. })
 }
 
-/// Engines of old had this code for whatever could not be executed, be it missing or forbidden.
+/// Exit code that Docker Engines before API 1.44 reported for any command that could not be
+/// executed, whether missing or not permitted.
 const NOT_EXECUTED: i32 = 126;
 
-/// The answer of `GET /exec/{id}/json`; `old` is for clients of those engines, before API 1.44.
+/// Renders the response to `GET /exec/{id}/json`. `old` selects the exit codes that clients before
+/// API 1.44 expect.
 pub fn inspect(container: ContainerId, exec: ExecId, state: &ExecState, old: bool) -> Value {
     let spec = &state.spec;
     let (running, exit_code, pid) = match state.standing {
@@ -137,7 +139,8 @@ pub fn inspect(container: ContainerId, exec: ExecId, state: &ExecState, old: boo
     })
 }
 
-/// Those that go on in a container, as far as what happened is remembered; `null` if there are none.
+/// Returns the IDs of a container's running execs according to the retained events, or `null` if
+/// there are none.
 pub fn running<'a>(
     container: ContainerId,
     happenings: impl Iterator<Item = &'a DockerEvent>,
@@ -150,10 +153,10 @@ pub fn running<'a>(
         if let DockerAction::ExecStarted { exec, .. } = &told.deed {
             begun.push(*exec);
         } else if let DockerAction::ExecEnded { exec, .. } = &told.deed {
-            // Which may be told before its start is.
+            // An exec's end event may be recorded before its start event.
             ended.insert(*exec);
         } else if told.deed == DockerAction::Started {
-            // None outlives its run.
+            // A container start means that all execs of the previous run have ended.
             begun.clear();
         }
     }
@@ -164,7 +167,8 @@ pub fn running<'a>(
     begun.iter().map(ToString::to_string).collect()
 }
 
-/// Why the process did not start, as clients know it.
+/// Returns the message for an exec that failed to start, in the format that Docker clients
+/// recognize.
 pub fn not_started(failure: &StartFailure) -> String {
     format!(
         "OCI runtime exec failed: exec failed: unable to start container process: {}: unknown",
@@ -262,7 +266,7 @@ mod tests {
         assert_eq!(running["ProcessConfig"]["entrypoint"], "sh");
         let ended = show(ExecStatus::Ended { code: 3, pid: Some(7) });
         assert_eq!((&ended["ExitCode"], &ended["Pid"]), (&json!(3), &json!(7)));
-        // What the client of an old engine expects of a missing program.
+        // Clients before API 1.44 expect exit code 126 for a missing program.
         assert_eq!(show(ExecStatus::Ended { code: 127, pid: None })["ExitCode"], 126);
     }
 }

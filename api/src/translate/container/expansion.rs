@@ -8,12 +8,13 @@ use serde_json::Value;
 use std::iter::Peekable;
 use std::str::Chars;
 
-/// Bytes of one word: no kernel hands a longer variable to a program.
+/// Maximum size of an expanded word in bytes. The kernel passes no longer environment variable to a
+/// program.
 const WORD_MAX: usize = 128 << 10;
-/// How deep one default may stand in another.
+/// Maximum nesting depth of `${NAME:-default}` substitutions.
 const DEPTH_MAX: usize = 8;
 
-/// `a=b "c d"=e`, or the older `a the rest`.
+/// Parses name-value pairs in the form `a=b "c d"=e`, or in the legacy form `name rest of line`.
 pub fn pairs(text: &str, environment: &[Value]) -> Result<Vec<(String, String)>, Invalid> {
     let first = text.split(char::is_whitespace).next().unwrap_or_default();
     if !first.contains('=') {
@@ -31,7 +32,7 @@ pub fn pairs(text: &str, environment: &[Value]) -> Result<Vec<(String, String)>,
     words(text).into_iter().map(pair).collect()
 }
 
-/// Apart at spaces that are not quoted; quotes and backslashes stay.
+/// Splits text at unquoted whitespace, keeping quotes and backslashes.
 pub fn words(text: &str) -> Vec<String> {
     let mut words = Vec::new();
     let mut word = String::new();
@@ -55,7 +56,8 @@ pub fn words(text: &str) -> Vec<String> {
     words
 }
 
-/// What a word stands for. `environment` has texts of the form `name=value`.
+/// Expands quotes, escapes and variables in a word. `environment` holds strings of the form
+/// `name=value`.
 pub fn expand(word: &str, environment: &[Value]) -> Result<String, Invalid> {
     expand_within(word, environment, 0)
 }
@@ -71,7 +73,7 @@ fn expand_within(word: &str, environment: &[Value], depth: usize) -> Result<Stri
             (None, '"' | '\'') => quote = Some(c),
             (None, '\\') => expanded.extend(rest.next()),
             (Some(_), '\\') => {
-                // In double quotes it is for these alone.
+                // Within double quotes, a backslash escapes only `"`, `$` and another backslash.
                 let escaped = rest.next_if(|next| ['"', '$', '\\'].contains(next));
                 expanded.push(escaped.unwrap_or('\\'));
             }
@@ -92,7 +94,8 @@ fn expand_within(word: &str, environment: &[Value], depth: usize) -> Result<Stri
     Ok(expanded)
 }
 
-/// What follows a `$`: `NAME`, `{NAME}`, `{NAME:-default}`, `{NAME:+instead}`.
+/// Expands the variable reference after a `$`: `NAME`, `{NAME}`, `{NAME:-default}` or
+/// `{NAME:+alternative}`.
 fn variable(
     rest: &mut Peekable<Chars<'_>>,
     environment: &[Value],
@@ -127,7 +130,7 @@ fn variable(
     if inside.is_empty() {
         return Ok(value.unwrap_or_default().to_owned());
     }
-    // With a colon, what is empty counts as not there.
+    // With a colon, an empty variable counts as unset.
     let (value, operation) = match inside.strip_prefix(':') {
         Some(operation) => (value.filter(|value| !value.is_empty()), operation),
         None => (value, inside.as_str()),

@@ -1,11 +1,12 @@
-//! Frames of Docker's multiplexed streams: one byte stream, three zero bytes, length, payload.
+//! Frames of Docker's multiplexed streams: a stream type byte, three zero bytes, a 32-bit length
+//! and the payload.
 
 use berth_model::stream::OutputStream;
 
-/// Longest payload of one frame that we write.
+/// Maximum payload size of a frame that berth writes.
 pub const PAYLOAD_MAX: usize = 1 << 20;
 
-/// What a frame's first byte says.
+/// The stream type in a frame's first byte.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Channel {
     Stdout,
@@ -23,7 +24,7 @@ impl From<OutputStream> for Channel {
     }
 }
 
-/// `payload` in frames of `channel`; nothing for an empty payload.
+/// Encodes `payload` as frames of `channel`. An empty payload produces no frames.
 pub fn frames(channel: Channel, payload: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(payload.len() + 8);
     append(&mut out, channel, payload);
@@ -44,15 +45,15 @@ fn append(out: &mut Vec<u8>, channel: Channel, payload: &[u8]) {
     }
 }
 
-/// Longest line that waits for its end, as with the engine.
+/// Maximum length of a buffered incomplete line, as in Docker Engine.
 const LINE_MAX: usize = 16 << 10;
 
-/// Frames that hold a line each, over pieces of a stream that need not end where lines end: so does the
-/// engine send logs, and clients take each frame for a line.
+/// Reassembles chunks of output into one frame per line. Docker Engine sends logs this way, and
+/// clients treat each frame as a line.
 #[derive(Clone, Debug)]
 pub struct LineFrames {
     channel: Channel,
-    /// The line that is not over.
+    /// The incomplete last line.
     begun: Vec<u8>,
 }
 
@@ -61,7 +62,7 @@ impl LineFrames {
         Self { channel, begun: Vec::new() }
     }
 
-    /// Frames of the lines that end in `data`.
+    /// Returns frames for the lines that `data` completes.
     pub fn push(&mut self, data: &[u8]) -> Vec<u8> {
         let mut out = Vec::with_capacity(data.len() + 64);
         for line in data.split_inclusive(|byte| *byte == b'\n') {
@@ -78,20 +79,20 @@ impl LineFrames {
         out
     }
 
-    /// The line that is not over, as far as it is known.
+    /// Returns a frame for the buffered incomplete line, if any.
     pub fn flush(&mut self) -> Vec<u8> {
         frames(self.channel, &std::mem::take(&mut self.begun))
     }
 }
 
-/// Puts a time before each line, over pieces of a stream that need not end where lines end.
+/// Prefixes each line with a timestamp, even if lines span several chunks.
 #[derive(Clone, Debug, Default)]
 pub struct LineTimes {
     within_line: bool,
 }
 
 impl LineTimes {
-    /// `data` with `time` and a space before each line that begins in it.
+    /// Returns `data` with `time` and a space inserted before each line that begins in `data`.
     pub fn stamp(&mut self, time: &str, data: &[u8]) -> Vec<u8> {
         let mut out = Vec::with_capacity(data.len() + time.len() + 1);
         for line in data.split_inclusive(|byte| *byte == b'\n') {

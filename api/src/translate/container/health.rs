@@ -29,7 +29,7 @@ fn is_zero(number: &i64) -> bool {
     *number == 0
 }
 
-/// Clients send null for what they do not say.
+/// Deserializes null as 0, because clients send null for unset fields.
 fn or_zero<'de, D: Deserializer<'de>>(deserializer: D) -> Result<i64, D::Error> {
     Option::deserialize(deserializer).map(Option::unwrap_or_default)
 }
@@ -37,7 +37,7 @@ fn or_zero<'de, D: Deserializer<'de>>(deserializer: D) -> Result<i64, D::Error> 
 const MS: i64 = 1_000_000;
 
 impl HealthcheckRequest {
-    /// What the client leaves out comes from the image.
+    /// Fills the fields that the client left unset from the image's health check.
     pub fn over(self, image: Option<HealthcheckRequest>) -> HealthcheckRequest {
         let image = image.unwrap_or_default();
         let or = |own: i64, other: i64| if own == 0 { other } else { own };
@@ -51,13 +51,15 @@ impl HealthcheckRequest {
         }
     }
 
-    /// The word that says how the check is to be run, if it says nothing. The engine then runs none.
+    /// Returns the first word of `test` if it is not a known check type. Docker Engine runs no
+    /// check in that case.
     pub fn unknown_kind(&self) -> Option<&str> {
         let kind = self.test.as_ref()?.first()?.as_str();
         (!["NONE", "CMD", "CMD-SHELL"].contains(&kind)).then_some(kind)
     }
 
-    /// What is to be run, if anything; `shell` runs a check that is one line of text.
+    /// Builds the health check to run, if any. `shell` is the command prefix for `CMD-SHELL`
+    /// checks.
     pub fn check(&self, shell: &[String]) -> Result<Option<HealthCheck>, Invalid> {
         let Some((kind, words)) = self.test.as_ref().and_then(|test| test.split_first()) else {
             return Ok(None);
@@ -65,7 +67,7 @@ impl HealthcheckRequest {
         let command = match kind.as_str() {
             "CMD" => words.to_vec(),
             "CMD-SHELL" => shell.iter().chain(words).cloned().collect(),
-            // `NONE`, or see `unknown_kind`.
+            // `NONE` and unknown check types both disable the check.
             _ => return Ok(None),
         };
         if command.is_empty() || command.iter().any(|word| word.contains('\0')) {
@@ -101,7 +103,7 @@ impl HealthcheckRequest {
     }
 }
 
-/// What an image's config document says of its health check, and its shell.
+/// Returns the health check and the shell from an image's config document.
 pub fn of_image(document: &str) -> (Option<HealthcheckRequest>, Option<Vec<String>>) {
     let Ok(document) = serde_json::from_str::<Value>(document) else { return (None, None) };
     let config = &document["config"];
@@ -110,7 +112,7 @@ pub fn of_image(document: &str) -> (Option<HealthcheckRequest>, Option<Vec<Strin
     (health, shell)
 }
 
-/// `State.Health` of inspect.
+/// Renders `State.Health` for inspect.
 pub fn show(report: &HealthReport) -> Value {
     let log = report.log.iter().map(|result| {
         json!({
@@ -148,7 +150,7 @@ mod tests {
         assert_eq!(found.command, ["/bin/sh", "-c", "curl x"]);
         assert_eq!((found.interval_ms, found.timeout_ms, found.retries), (5_000, 30_000, 7));
         assert_eq!(check(json!({"Test": ["NONE"]}), image.clone()), Ok(None));
-        // As docker-py sends it.
+        // docker-py sends null for unset fields.
         let own = json!({"Test": ["CMD", "true"], "Interval": null, "Retries": null});
         let own = check(own, image).unwrap().unwrap();
         assert_eq!(own.command, ["true"]);

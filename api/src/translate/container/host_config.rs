@@ -1,5 +1,5 @@
-//! `HostConfig` of `docker inspect`. Resolved settings come from the spec, and the others are
-//! echoed from the request.
+//! Renders `HostConfig` for `docker inspect`. Resolved settings come from the spec, and the other
+//! settings are echoed from the request.
 
 use super::request::{self, HostConfig};
 use super::{InspectContext, restart};
@@ -8,7 +8,7 @@ use berth_model::container::confinement::{MASKED_PATHS, READ_ONLY_PATHS};
 use berth_model::{ContainerVm, MilliCpus};
 use serde_json::{Value, json};
 
-/// Shown as the client wrote them; nothing changes them after create.
+/// Fields that are echoed from the create request. They never change after creation.
 const ECHOED: [&str; 33] = [
     "Annotations",
     "Binds",
@@ -45,10 +45,11 @@ const ECHOED: [&str; 33] = [
     "VolumesFrom",
 ];
 
-/// What runs containers, whatever it is called by.
+/// Runtime name shown when the client specified none. Containers run as VMs whichever name is
+/// requested.
 const RUNTIME: &str = "vm";
 
-/// `request` is the checked create request, or null.
+/// Renders `HostConfig`. `request` is the checked create request, or null.
 pub fn show(vm: &ContainerVm, request: &Value, around: &InspectContext<'_>) -> Value {
     let asked = &request["HostConfig"];
     let mut shown = defaults();
@@ -75,7 +76,8 @@ pub fn show(vm: &ContainerVm, request: &Value, around: &InspectContext<'_>) -> V
     if let Some(links) = legacy_links(vm, around) {
         shown["Links"] = json!(links);
     }
-    // Limits from the endpoint's defaults are shown as 0. A container VM of `/v1` has no request to compare with.
+    // Limits that come from the endpoint's defaults are shown as 0. A container VM created through
+    // `/v1` has no Docker request, so all of its limits are shown.
     let is_set = |name: &str| request["Image"].is_null() || asked[name].as_i64() > Some(0);
     let (nano, quota, period) = if is_set("NanoCpus") || is_set("CpuQuota") {
         cpu(spec.demand.cpu, asked)
@@ -108,14 +110,16 @@ pub fn show(vm: &ContainerVm, request: &Value, around: &InspectContext<'_>) -> V
     shown
 }
 
-/// As requested, unless an update has raised the memory above it. Docker Engine's default is twice the memory.
+/// Returns the `MemorySwap` to show: the requested value, unless an update has raised the memory
+/// limit above it. Docker Engine's default is twice the memory limit.
 fn memory_swap(memory: u64, asked: Option<i64>) -> i64 {
     let memory = i64::try_from(memory).unwrap_or(i64::MAX);
     let asked = asked.filter(|swap| *swap == -1 || memory > 0 && *swap >= memory);
     asked.unwrap_or(memory.saturating_mul(2))
 }
 
-/// Links on the default network, which Docker Engine shows as `/db:/web/alias`. Watchtower and Ansible parse that.
+/// Returns the links on the default network in Docker Engine's format, `/db:/web/alias`, which
+/// Watchtower and Ansible parse.
 fn legacy_links(vm: &ContainerVm, around: &InspectContext<'_>) -> Option<Vec<String>> {
     let default = around.networks.iter().find(|network| network.is_default())?;
     let nic = vm.spec.network.attachments()?.nics.iter().find(|nic| nic.network == default.id)?;
@@ -125,7 +129,7 @@ fn legacy_links(vm: &ContainerVm, around: &InspectContext<'_>) -> Option<Vec<Str
     Some(links.collect::<Vec<_>>()).filter(|links| !links.is_empty())
 }
 
-/// As it was asked for; the default has a name.
+/// Returns the requested network mode, with `default` replaced by the actual network name.
 fn network_mode<'a>(vm: &ContainerVm, asked: &'a Value) -> &'a str {
     match asked["NetworkMode"].as_str() {
         None | Some("" | "default") => nic::network_mode(&vm.spec.network),
@@ -133,12 +137,13 @@ fn network_mode<'a>(vm: &ContainerVm, asked: &'a Value) -> &'a str {
     }
 }
 
-/// Clients write a swappiness of -1 where nobody chose one.
+/// Whether a requested field is set. Clients send a swappiness of -1 to mean unset.
 fn has_value(name: &str, value: &Value) -> bool {
     !value.is_null() && (name != "MemorySwappiness" || *value != -1)
 }
 
-/// CPUs in billionths, or a quota of a period if that was asked for and no update made it another.
+/// Returns (`NanoCpus`, `CpuQuota`, `CpuPeriod`). Echoes the requested quota and period if they
+/// still equal the effective limit, and otherwise reports the limit in `NanoCpus`.
 fn cpu(ours: MilliCpus, asked: &Value) -> (u64, i64, i64) {
     let number = |name: &str| asked[name].as_i64();
     let (quota, period) = (number("CpuQuota"), number("CpuPeriod"));
@@ -150,13 +155,14 @@ fn cpu(ours: MilliCpus, asked: &Value) -> (u64, i64, i64) {
     }
 }
 
-/// As they were asked for, where they count as these do.
+/// Returns the `CpuShares` to show: the requested value if it maps to the stored shares, and
+/// otherwise the stored shares converted to Docker's scale.
 pub fn cpu_shares(ours: Option<u16>, asked: Option<u64>) -> u64 {
     let own = asked.filter(|asked| request::our_shares(*asked) == ours.map(u64::from));
     own.unwrap_or_else(|| ours.map_or(0, |ours| u64::from(ours) * 1024 / 100))
 }
 
-/// What the engine shows where nobody asked for anything.
+/// Fields that Docker Engine shows as null when unset.
 const NULL: [&str; 12] = [
     "Binds",
     "CapAdd",

@@ -1,4 +1,4 @@
-//! Container VMs as `docker ps` lists them: which ones, in which order, and one line each.
+//! `docker ps`: filters and orders container VMs, and renders a summary of each.
 
 use super::{self as container, InspectContext};
 use crate::translate::filter::Filters;
@@ -9,7 +9,7 @@ use berth_model::{ContainerVm, Health, Timestamp, VmState};
 use regex_lite::Regex;
 use serde_json::{Value, json};
 
-/// Names that `GET /containers/json` can filter by.
+/// Filters accepted by `GET /containers/json`.
 pub const FILTERS: &[&str] = &[
     "ancestor",
     "before",
@@ -28,16 +28,16 @@ pub const FILTERS: &[&str] = &[
     "volume",
 ];
 
-/// What `GET /containers/json` asks for.
+/// The parameters of `GET /containers/json`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Listing {
     pub all: bool,
-    /// The latest so many, whatever their state.
+    /// List only this many of the newest containers, in any state.
     pub limit: Option<usize>,
     pub filters: Filters,
 }
 
-/// Words that `status` can be filtered by.
+/// Valid values of the `status` filter.
 const STATUSES: [&str; 7] =
     ["created", "running", "paused", "restarting", "removing", "exited", "dead"];
 
@@ -69,14 +69,14 @@ impl Listing {
         Ok(self)
     }
 
-    /// Whether the list has those that do not run, too.
+    /// Whether the list includes containers that are not running.
     fn takes_all(&self) -> bool {
         self.all || self.limit.is_some() || self.filters.is_given("status")
     }
 
-    /// The container VMs to show, newest first. `named` finds the one that a `before` or `since`
-    /// names; `is_ancestor` says whether a name or id means the container VM's image, `mounts` whether it
-    /// has a volume of that name or at that path, `is_on` whether it is on a network.
+    /// Returns the container VMs to show, newest first. The callbacks resolve filter values:
+    /// `named` looks up the container for `before` or `since`, `is_ancestor` matches an image name
+    /// or ID, `mounts` matches a volume name or mount path, and `is_on` matches a network.
     pub fn select<'a>(
         &self,
         vms: impl Iterator<Item = &'a ContainerVm>,
@@ -126,14 +126,15 @@ impl Listing {
             })
             && filters.pass("expose", |wanted| exposes(vm, wanted))
             && filters.pass("publish", |wanted| ports::publishes(vm, wanted))
-            // Nothing is a task of a swarm, and nothing isolated but thus.
+            // No container is a swarm task, and all containers use the default isolation.
             && filters.truth("is-task").is_ok_and(|wanted| wanted != Some(true))
             && filters.pass("isolation", |wanted| matches!(wanted, "" | "default"))
             && filters.pass_labels(&vm.spec.labels)
     }
 }
 
-/// A regular expression over the name; over a container's with or without its slash.
+/// Compiles a `name` filter as a regular expression. Container names are matched with and without a
+/// leading slash.
 pub fn name_pattern(wanted: &str) -> Result<Regex, Invalid> {
     Regex::new(wanted)
         .map_err(|error| Invalid::bad(format!("invalid filter 'name={wanted}': {error}")))
@@ -155,12 +156,13 @@ fn exposes(vm: &ContainerVm, wanted: &str) -> bool {
         .any(|(from, to, kind)| kind == protocol && from <= last && first <= to)
 }
 
-/// Where a container VM stands in the order of creation; several may share an index.
+/// Returns the sort key for creation order. The ID breaks ties, since several container VMs may
+/// share a log index.
 fn age(vm: &ContainerVm) -> (u64, berth_model::ContainerId) {
     (vm.meta.created, vm.id)
 }
 
-/// One container VM of the answer.
+/// Renders one entry of the container list.
 pub fn summary(vm: &ContainerVm, around: &InspectContext<'_>, now: Timestamp) -> Value {
     json!({
         "Id": vm.id.to_string(),
@@ -180,7 +182,8 @@ pub fn summary(vm: &ContainerVm, around: &InspectContext<'_>, now: Timestamp) ->
     })
 }
 
-/// As its client named the image, or its id once that name means another.
+/// Returns the image name that the client used, or the image ID if that name no longer refers to
+/// the container's image.
 fn image_name(vm: &ContainerVm, around: &InspectContext<'_>) -> String {
     let said = &vm.spec.image_reference;
     let id = vm.spec.image.to_string();
@@ -203,7 +206,7 @@ fn command(vm: &ContainerVm) -> String {
     quoted.collect::<Vec<_>>().join(" ")
 }
 
-/// `Up 5 seconds`, `Up 5 seconds (Paused)`, `Exited (0) 3 minutes ago`.
+/// Formats the `Status` text, such as `Up 5 seconds (Paused)` or `Exited (0) 3 minutes ago`.
 fn status_text(vm: &ContainerVm, now: Timestamp) -> String {
     let state = &vm.state;
     let since = |then: Timestamp| time::span(now.0.saturating_sub(then.0));

@@ -42,7 +42,7 @@ const FACILITIES: [&str; 24] = [
     "local7",
 ];
 const DAEMON: u8 = 3;
-/// Drivers of the engine that are not here.
+/// Docker Engine log drivers that berth does not support.
 const OTHERS: [&str; 9] = [
     "awslogs",
     "etwlogs",
@@ -54,7 +54,7 @@ const OTHERS: [&str; 9] = [
     "logentries",
     "splunk",
 ];
-/// Options of `json-file` that add to what is kept, or pack it.
+/// Unsupported `json-file` options, which add attributes to the log or compress it.
 const UNSUPPORTED_FILE_OPTIONS: [&str; 6] =
     ["compress", "env", "env-regex", "labels", "labels-regex", "tag"];
 
@@ -99,7 +99,8 @@ pub fn read(wish: &LogConfigRequest, id: ContainerId) -> Result<LogDriver, Inval
     }
 }
 
-/// What several files would hold, one does.
+/// Parses the `json-file` options. berth keeps a single log, limited to `max-size` times
+/// `max-file`.
 fn json_file(options: &mut BTreeMap<String, String>) -> Result<LogDriver, Invalid> {
     let files = match options.remove("max-file") {
         None => 1,
@@ -108,7 +109,7 @@ fn json_file(options: &mut BTreeMap<String, String>) -> Result<LogDriver, Invali
             files.ok_or_else(|| Invalid::bad("max-file cannot be less than 1"))?
         }
     };
-    // Rotated or not, what is kept is kept plain.
+    // Accept `compress=false`, because logs are always stored uncompressed.
     if options.get("compress").is_some_and(|text| text == "false") {
         options.remove("compress");
     }
@@ -189,7 +190,7 @@ mod tests {
         assert_eq!(most(&[("max-file", "0")]).unwrap_err(), "max-file cannot be less than 1");
         let unknown = most(&[("frob", "1")]).unwrap_err();
         assert_eq!(unknown, "unknown log opt 'frob' for json-file log driver");
-        // One file that may grow is no more than three of them.
+        // Without `max-size`, the log is unlimited regardless of `max-file`.
         assert_eq!(most(&[("max-file", "3")]), Ok(LogDriver::Kept { most: None }));
         assert!(most(&[("compress", "true")]).unwrap_err().contains("compress"));
         assert!(check("gelf", &[]).unwrap_err().contains("not supported yet"));

@@ -44,7 +44,7 @@ use serde_json::{Value, json};
 use spec::{FOR_EVER, STOP_TIMEOUT_SECONDS};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What stores a container VM's disks, where Docker names its storage driver.
+/// The storage driver name reported to Docker clients.
 pub const DRIVER: &str = "berth";
 
 /// The related objects of the fleet that inspect shows with a container VM.
@@ -54,17 +54,17 @@ pub struct InspectContext<'a> {
     pub cluster: Option<&'a str>,
     pub datastore: Option<&'a str>,
     pub image: Option<&'a Image>,
-    /// Those that it mounts, and where each lies.
+    /// The mounted volumes, each with its `Mountpoint` text.
     pub volumes: Vec<(&'a Volume, String)>,
-    /// Those that it is on.
+    /// The networks that the container is attached to.
     pub networks: Vec<&'a Network>,
-    /// Names of those that its links lead to by their ids.
+    /// Names of the containers that this container links to by ID.
     pub linked: BTreeMap<ContainerId, &'a str>,
-    /// Its endpoint has turned off the `berth.*` labels that say where it is.
+    /// Whether the endpoint has disabled the `berth.*` labels that show a container's placement.
     pub hides_placement_labels: bool,
 }
 
-/// Docker's word for where a container VM stands.
+/// Returns Docker's status name for a container VM's state.
 pub fn status(vm: &ContainerVm) -> &'static str {
     match &vm.state {
         VmState::Running { .. } if vm.is_paused() => "paused",
@@ -86,7 +86,8 @@ pub fn status(vm: &ContainerVm) -> &'static str {
     }
 }
 
-/// How and when the last run ended, where the present state still tells.
+/// Returns the last run's exit status, start time and finish time, if the current state records
+/// them.
 pub fn last_end(state: &VmState) -> Option<(&Exit, Option<Timestamp>, Timestamp)> {
     match state {
         VmState::Exited { exit, started_at, finished_at }
@@ -102,14 +103,14 @@ pub fn last_end(state: &VmState) -> Option<(&Exit, Option<Timestamp>, Timestamp)
     }
 }
 
-/// Whether a process of it ever ran, where the present state still tells. One whose only starts failed is
-/// as it was created, but for its exit code.
+/// Whether the container's process has ever run, as far as its state records. A container whose
+/// starts all failed is shown as `created`, but with an exit code.
 pub fn has_run(vm: &ContainerVm) -> bool {
     vm.ended_before.is_some()
         || last_end(&vm.state).is_some_and(|(_, started, _)| started.is_some())
 }
 
-/// Labels of the spec, and those that say where the container VM is.
+/// Returns the spec's labels, plus the `berth.*` labels that show the container VM's placement.
 pub fn labels(vm: &ContainerVm, around: &InspectContext<'_>) -> BTreeMap<String, String> {
     let mut labels = vm.spec.labels.clone();
     if around.hides_placement_labels {
@@ -126,8 +127,8 @@ pub fn labels(vm: &ContainerVm, around: &InspectContext<'_>) -> BTreeMap<String,
     labels
 }
 
-/// The member `Berth` of inspect and of the list: where the container VM is, and the limits in effect, which
-/// `HostConfig` shows only if the client set them.
+/// Renders the `Berth` field of inspect and list: the container VM's placement and effective
+/// limits. `HostConfig` shows limits only if the client set them.
 pub fn placement(vm: &ContainerVm, around: &InspectContext<'_>) -> Value {
     let demand = &vm.spec.demand;
     json!({
@@ -140,12 +141,12 @@ pub fn placement(vm: &ContainerVm, around: &InspectContext<'_>) -> Value {
     })
 }
 
-/// Program and arguments: entrypoint and command as one line.
+/// Returns the full command line: the entrypoint followed by the command.
 pub fn command_line(vm: &ContainerVm) -> Vec<String> {
     vm.spec.entrypoint.iter().chain(&vm.spec.command).cloned().collect()
 }
 
-/// The answer of `GET /containers/{id}/json`.
+/// Renders the response to `GET /containers/{id}/json`.
 pub fn inspect(vm: &ContainerVm, around: &InspectContext<'_>) -> Value {
     let asked = checked_request(vm);
     let request = CreateRequest::read(asked.clone()).unwrap_or_default();
@@ -187,7 +188,7 @@ pub fn inspect(vm: &ContainerVm, around: &InspectContext<'_>) -> Value {
             config[name] = Value::Null;
         }
     }
-    // These are left out where there is nothing to say.
+    // The following fields are omitted when empty.
     if let Some(check) = health_check(&request, around) {
         config["Healthcheck"] = json!(check);
     }
@@ -204,7 +205,8 @@ pub fn inspect(vm: &ContainerVm, around: &InspectContext<'_>) -> Value {
     value
 }
 
-/// Its place on the default network stands beside `Networks`, too, where scripts look for it.
+/// Copies the default network's settings to the top level of `NetworkSettings`, where scripts look
+/// for them.
 fn show_default_network(settings: &mut Value) {
     for (member, nothing) in [
         ("EndpointID", json!("")),
@@ -221,12 +223,13 @@ fn show_default_network(settings: &mut Value) {
     }
 }
 
-/// The create request, if the container VM was made by one.
+/// Returns the parsed create request, or the default if the container VM was not created through
+/// the Docker API.
 pub fn read_request(vm: &ContainerVm) -> CreateRequest {
     CreateRequest::read(checked_request(vm)).unwrap_or_default()
 }
 
-/// The same as it was let through; null if there is none.
+/// Returns the stored create request as JSON after field checks, or null if there is none.
 pub fn checked_request(vm: &ContainerVm) -> Value {
     serde_json::from_str(&vm.spec.docker_request)
         .ok()
@@ -234,7 +237,7 @@ pub fn checked_request(vm: &ContainerVm) -> Value {
         .unwrap_or_default()
 }
 
-/// The client's words over the image's.
+/// Returns the effective health check: the client's settings override the image's.
 fn health_check(
     request: &CreateRequest,
     around: &InspectContext<'_>,
@@ -244,7 +247,8 @@ fn health_check(
     (merged != HealthcheckRequest::default()).then_some(merged)
 }
 
-/// The tmpfs entries of `Mounts`. Docker Engine lists those of `--mount`, and not those of `--tmpfs`.
+/// Renders the tmpfs entries of `Mounts`. Docker Engine lists tmpfs mounts from `--mount`, but not
+/// from `--tmpfs`.
 fn memory(vm: &ContainerVm, request: &CreateRequest) -> Vec<Value> {
     let by_flag = request.host_config.iter().flat_map(|host| host.tmpfs.iter().flatten());
     let by_flag: Vec<String> = by_flag.map(|(path, _)| mounts::clean(path)).collect();
@@ -265,7 +269,7 @@ fn bind(source: &str, path: &str, read_only: bool) -> Value {
     })
 }
 
-/// Its volumes and bind mounts, among `Mounts`.
+/// Renders the volume and bind mount entries of `Mounts`.
 pub fn volumes(vm: &ContainerVm, around: &InspectContext<'_>) -> Vec<Value> {
     let shown = vm.spec.mounts().filter_map(|mount| {
         let mount = match mount {
@@ -286,8 +290,8 @@ pub fn volumes(vm: &ContainerVm, around: &InspectContext<'_>) -> Vec<Value> {
     shown.collect()
 }
 
-/// Paths that the client or the image declares, whatever is there, and what lies in the container's own
-/// disk.
+/// Returns the paths for `Config.Volumes`: all paths that the client or the image declares,
+/// whatever is mounted there, and the mounts on the container's delta disk.
 fn declared(vm: &ContainerVm, request: &CreateRequest, around: &InspectContext<'_>) -> Vec<String> {
     let by_client = request.volumes.iter().flat_map(|paths| paths.keys());
     let by_image = around.image.iter().flat_map(|image| &image.config.volumes);
@@ -317,7 +321,7 @@ fn state(vm: &ContainerVm) -> ContainerState {
     let finished = finished.or(vm.ended_before);
     let exit = end.map(|(exit, ..)| exit);
     let restarting = vm.is_restarting();
-    // The engine counts one that is to be started again as running.
+    // Docker Engine reports a restarting container as running.
     let running = matches!(state, VmState::Running { .. }) || restarting;
     let refused = match state {
         VmState::Pending { refused } | VmState::Waiting { refused, .. } => refused.as_ref(),
@@ -343,7 +347,7 @@ fn state(vm: &ContainerVm) -> ContainerState {
         restarting: Some(restarting),
         oom_killed: Some(exit.is_some_and(|exit| exit.oom_killed)),
         dead: Some(false),
-        // The process has its number inside the guest only; Docker's is the host's.
+        // Docker reports a host PID, but this process has a PID only inside the guest.
         pid: Some(0),
         exit_code: Some(exit.map_or(0, |exit| i64::from(exit.code))),
         error: Some(error.unwrap_or_default()),
@@ -389,7 +393,8 @@ fn config(
     }
 }
 
-/// In the words of the client, else of the image; nothing where neither says any.
+/// Returns the stop signal as the client spelled it, or else as the image did. `None` if neither
+/// sets a signal and the default applies.
 fn stop_signal(
     vm: &ContainerVm,
     request: &CreateRequest,
@@ -402,13 +407,15 @@ fn stop_signal(
     said.cloned().or_else(|| (own != signal::SIGTERM).then(|| signal::show(own)))
 }
 
-/// Of one that was not made by a request of Docker's; nothing for the usual grace.
+/// Returns the stop timeout of a container VM that was not created through the Docker API. `None`
+/// for the default grace period.
 fn stop_timeout(vm: &ContainerVm) -> Option<i64> {
     let seconds = vm.spec.stop_timeout_seconds.filter(|s| *s != STOP_TIMEOUT_SECONDS)?;
     Some(if seconds == FOR_EVER { -1 } else { i64::from(seconds) })
 }
 
-/// The client's variables as it sent them, then the image's others, as Docker Engine orders them.
+/// Returns the client's environment variables followed by the image's remaining variables, which is
+/// Docker Engine's order.
 fn environment(vm: &ContainerVm, request: &CreateRequest) -> Vec<String> {
     fn name(entry: &str) -> &str {
         entry.split_once('=').map_or(entry, |(name, _)| name)
@@ -494,7 +501,8 @@ pub mod tests {
             (&down["State"]["Status"], &down["State"]["ExitCode"]),
             (&json!("exited"), &json!(3))
         );
-        // The engine goes on showing when the run before ended.
+        // Docker Engine keeps showing the previous run's finish time while the container runs
+        // again.
         let ended_before = Some(Timestamp(1_700_000_002_000));
         let again = ContainerVm { ended_before, ..vm(running(), ContainerOptions::default()) };
         let again = inspect(&again, &InspectContext::default());

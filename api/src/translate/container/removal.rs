@@ -5,31 +5,32 @@ use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 use std::collections::BTreeSet;
 
-/// What is to be committed, and what the client is told once it is.
+/// A planned image removal: the changes to commit, and the response for the client.
 #[derive(Debug, PartialEq)]
 pub struct Removal {
     pub references: Vec<String>,
-    /// The image goes too.
+    /// Whether the image itself is deleted, not only untagged.
     pub whole: bool,
     pub answer: Vec<Value>,
-    /// Bytes of layers that no other image has.
+    /// Total size in bytes of the layers that no other image shares.
     pub freed: u64,
 }
 
-/// Why not, in the engine's words.
+/// The reason that a removal is refused, in Docker Engine's wording.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct Conflict(pub String);
 
 /// The state that determines whether an image can be removed.
 pub struct RemovalContext<'a> {
-    /// Container VMs of it.
+    /// Container VMs that use the image.
     pub users: Vec<&'a ContainerVm>,
-    /// Layers that other images have too.
+    /// Layers that other images also use.
     pub shared: BTreeSet<LayerId>,
 }
 
-/// `asked` is the name as the client wrote it; `reference` what it stands for, unless it is an id.
+/// Plans the removal of an image. `requested_name` is the name as the client wrote it, and
+/// `reference` is the normalized reference, or `None` if the client gave an ID.
 pub fn plan(
     image: &Image,
     asked: &str,
@@ -53,7 +54,7 @@ pub fn plan(
                 )));
             }
             taken.push(reference.to_owned());
-            // Digests of a name go with its last tag.
+            // Removing a repository's last tag also removes its digest references.
             let name = name_of(reference);
             let left = all.iter().filter(|other| *other != reference && name_of(other) == name);
             if !reference.contains('@') && left.clone().all(|other| other.contains('@')) {
@@ -62,7 +63,7 @@ pub fn plan(
             if taken.len() < all.len() {
                 return Ok(untag(taken));
             }
-            // Nothing is left to call it by; it goes, unless it is used.
+            // No references remain, so delete the image too, unless a container uses it.
             if conflict(image, 0, force, around).is_err() {
                 return Ok(untag(taken));
             }
@@ -90,7 +91,8 @@ fn untag(references: Vec<String>) -> Removal {
     Removal { references, whole: false, answer, freed: 0 }
 }
 
-/// `references` is how many it would still have.
+/// Fails if the image cannot be deleted. `references` is the number of references that would
+/// remain.
 fn conflict(
     image: &Image,
     references: usize,
@@ -119,14 +121,14 @@ fn conflict(
     Ok(())
 }
 
-/// At most one tag, and all of one name.
+/// Whether all references belong to one repository and at most one of them is a tag.
 fn is_single(references: &BTreeSet<String>) -> bool {
     let tags = references.iter().filter(|reference| !reference.contains('@')).count();
     let names: BTreeSet<&str> = references.iter().map(|reference| name_of(reference)).collect();
     names.len() == 1 && tags <= 1
 }
 
-/// Without tag or digest.
+/// Returns the repository name of a reference, without the tag or digest.
 pub fn name_of(reference: &str) -> &str {
     match reference.split_once('@') {
         Some((name, _)) => name,
@@ -137,7 +139,8 @@ pub fn name_of(reference: &str) -> &str {
     }
 }
 
-/// What the engine calls a layer by: it and all those below.
+/// Computes Docker's chain ID for each layer, which identifies the layer together with all layers
+/// below it.
 fn chain_ids(layers: impl Iterator<Item = LayerId>) -> Vec<[u8; 32]> {
     let mut chain: Vec<[u8; 32]> = Vec::new();
     for layer in layers {
@@ -171,7 +174,8 @@ mod tests {
         image
     }
 
-    /// `D` for each thing deleted, else the name taken away; or the conflict.
+    /// Plans a removal and returns the untagged references followed by a `D` per deletion, or the
+    /// conflict message.
     fn check(image: &Image, asked: &str, force: bool, users: &[VmState]) -> String {
         let reference = (!asked.starts_with("0101")).then_some(asked);
         let vms: Vec<_> =

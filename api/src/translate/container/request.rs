@@ -1,4 +1,4 @@
-//! The honoured fields of the body of `POST /containers/create`.
+//! The supported fields of the body of `POST /containers/create`.
 //!
 //! The body is read after `fields` has checked it, so no requested setting is silently ignored.
 
@@ -45,7 +45,7 @@ pub struct CreateRequest {
     pub stop_timeout: Option<i64>,
     pub healthcheck: Option<HealthcheckRequest>,
     pub shell: Option<Vec<String>>,
-    /// Only shown by inspect, as is the next.
+    /// `OnBuild` and `ArgsEscaped` have no effect and are only echoed by inspect.
     pub on_build: Option<Vec<String>>,
     pub args_escaped: Option<bool>,
     pub host_config: Option<HostConfig>,
@@ -100,7 +100,7 @@ pub struct HostConfig {
     pub sysctls: Option<BTreeMap<String, String>>,
     pub masked_paths: Option<Vec<String>>,
     pub readonly_paths: Option<Vec<String>>,
-    /// Only shown by inspect, as are the next two.
+    /// `Annotations`, `CpuCount` and `CpuPercent` have no effect and are only echoed by inspect.
     pub annotations: Option<BTreeMap<String, String>>,
     pub cpu_count: Option<i64>,
     pub cpu_percent: Option<i64>,
@@ -133,12 +133,12 @@ impl<'de> Deserialize<'de> for CommandWords {
 
 const CPU_PERIOD_DEFAULT: u64 = 100_000;
 
-/// What an engine without swap warns of.
+/// The warning that Docker Engine gives on a host without swap accounting.
 pub const NO_SWAP: &str = "Your kernel does not support swap limit capabilities or the cgroup is not \
      mounted. Memory limited without swap.";
 
 impl CreateRequest {
-    /// Reads what `fields::check_container_create` let through.
+    /// Deserializes a body that passed `fields::check_container_create`.
     pub fn read(checked: Value) -> Result<Self, Invalid> {
         serde_json::from_value(checked)
             .map_err(|error| Invalid::bad(format!("invalid container configuration: {error}")))
@@ -148,8 +148,8 @@ impl CreateRequest {
         self.host_config.as_ref().is_some_and(|host| host.privileged == Some(true))
     }
 
-    /// What it asks for, in our terms; volumes apart, which `mounts` reads, and the image's part not yet
-    /// merged in.
+    /// Converts the request to berth's container options. Excludes volumes, which `mounts` parses,
+    /// and the image's settings, which are merged later.
     pub fn wanted(&self) -> Result<ContainerOptions, Invalid> {
         let nothing = HostConfig::default();
         let host = self.host_config.as_ref().unwrap_or(&nothing);
@@ -203,13 +203,14 @@ impl CreateRequest {
         })
     }
 
-    /// Rows and columns that the client's terminal had, if it told them.
+    /// Returns the rows and columns of the client's terminal, if the request includes them.
     pub fn console_size(&self) -> Option<(u16, u16)> {
         let [rows, columns] = self.host_config.as_ref()?.console_size?;
         (rows > 0 && columns > 0).then_some((rows, columns))
     }
 
-    /// Only whether there are any: which, `nic::wishes` says.
+    /// Decides only whether the container has networking. `nic::requested_networks` determines
+    /// which networks.
     fn network(&self, host: &HostConfig) -> Result<NetworkMode, Invalid> {
         let mode = host.network_mode.as_deref().unwrap_or_default();
         let disabled = self.network_disabled.unwrap_or(false) || mode == "none";
@@ -236,7 +237,7 @@ impl CreateRequest {
 }
 
 impl HostConfig {
-    /// A container that removes itself cannot be started again.
+    /// Parses the restart policy. An auto-remove container cannot have a restart policy.
     fn restart(&self) -> Result<RestartPolicy, Invalid> {
         let policy = restart::read(
             self.restart_policy.as_ref().unwrap_or(&RestartPolicyRequest::default()),
@@ -271,7 +272,8 @@ impl HostConfig {
         })
     }
 
-    /// What its owner should know if the CPU shares that it asks for count as others.
+    /// Returns a warning if the requested CPU shares differ from `counted`, the value after
+    /// rounding.
     pub fn shares_warning(&self, counted: u64) -> Option<String> {
         let asked = self.cpu_shares.filter(|asked| u64::try_from(*asked) != Ok(counted))?;
         Some(format!(
@@ -287,11 +289,11 @@ impl HostConfig {
         }
     }
 
-    /// Whether there is to be swap beside `memory`, which a container VM does not have.
+    /// Whether the request asks for swap in addition to `memory`. Container VMs have no swap.
     pub fn asks_for_swap(&self, memory: Option<Bytes>) -> Result<bool, Invalid> {
         let both = match self.memory_swap.unwrap_or(0) {
             0 => return Ok(false),
-            // As much as there is.
+            // -1 requests unlimited swap.
             -1 => return Ok(true),
             both => bytes("MemorySwap", both)?,
         };
@@ -323,7 +325,7 @@ impl HostConfig {
                 Ok(_) | Err(_) => Err(Invalid::bad("range of CPUs is from 0.01 up")),
             };
         }
-        // A quota of 0 or -1 is none; a period alone then limits nothing.
+        // A quota of 0 or -1 means no limit, even if a period is set.
         let Ok(quota) = u64::try_from(quota) else { return Ok(None) };
         if quota == 0 {
             return Ok(None);
@@ -356,12 +358,13 @@ impl HostConfig {
     }
 }
 
-/// Docker's 1,024 is our 100: what counts is how they compare.
+/// Converts Docker's CPU shares to berth's scale, where Docker's 1,024 equals 100. Only the ratios
+/// matter.
 pub fn our_shares(docker_s: u64) -> Option<u64> {
     docker_s.checked_mul(100).map(|shares| shares.div_ceil(1024))
 }
 
-/// `part` of `whole` CPUs in thousandths, if it is a whole number of them.
+/// Converts `numerator / denominator` CPUs to thousandths. Fails unless the result is an integer.
 fn exact_milli(part: u64, whole: u64, option: &str) -> Result<MilliCpus, Invalid> {
     let scaled = part.saturating_mul(1000);
     if scaled.is_multiple_of(whole) && scaled < u64::MAX {
@@ -377,13 +380,13 @@ fn bytes(name: &str, value: i64) -> Result<Bytes, Invalid> {
         .map_err(|_| Invalid::bad(format!("{name} must not be negative, but is {value}")))
 }
 
-/// `10G`, `512m`, `1048576`.
+/// Parses a positive size such as `10G`, `512m` or `1048576`.
 pub fn size(text: &str) -> Result<Bytes, Invalid> {
     let wrong = || Invalid::bad(format!("invalid size: {text:?}; write it as 10G or 512M"));
     notation::size(text, Bytes(1)).filter(|size| size.0 > 0).ok_or_else(wrong)
 }
 
-/// `name:address`.
+/// Parses an `--add-host` entry of the form `name:address`.
 fn extra_host(line: &str) -> Result<(String, String), Invalid> {
     let (name, address) = line
         .split_once([':', '='])

@@ -1,4 +1,4 @@
-//! `--restart`, in and out.
+//! Parses and renders the `--restart` policy.
 
 use crate::translate::Invalid;
 use berth_model::RestartPolicy;

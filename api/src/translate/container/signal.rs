@@ -48,7 +48,7 @@ const NAMES: [(&str, u8); 35] = [
 const REALTIME_MIN: u8 = 34;
 const REALTIME_MAX: u8 = 64;
 
-/// `TERM`, `SIGTERM`, `sigterm`, `15`, `RTMIN+3`, `RTMAX-1`.
+/// Parses a signal such as `TERM`, `SIGTERM`, `sigterm`, `15`, `RTMIN+3` or `RTMAX-1`.
 pub fn parse(text: &str) -> Result<u8, Invalid> {
     let unknown = || Invalid::bad(format!("invalid signal: {text}"));
     if let Ok(number) = text.parse::<u8>() {
@@ -73,7 +73,7 @@ pub fn parse(text: &str) -> Result<u8, Invalid> {
     realtime.filter(|n| (REALTIME_MIN..=REALTIME_MAX).contains(n)).ok_or_else(unknown)
 }
 
-/// `SIGTERM`; a number where there is no name.
+/// Formats a signal by name, such as `SIGTERM`, or by number if it has no name.
 pub fn show(signal: u8) -> String {
     match NAMES.iter().find(|(_, number)| *number == signal) {
         Some((name, _)) => format!("SIG{name}"),

@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// A client's options for a container. Empty values and `None` mean unset.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ContainerOptions {
-    /// `Some` of nothing, or of one empty word, takes the image's away.
+    /// An empty list, or a list of one empty string, clears the image's entrypoint.
     pub entrypoint: Option<Vec<String>>,
     pub command: Vec<String>,
     pub environment: Vec<String>,
@@ -33,17 +33,18 @@ pub struct ContainerOptions {
     pub open_stdin: bool,
     pub stdin_once: bool,
     pub stop_signal: Option<u8>,
-    /// Seconds; [`FOR_EVER`] for a process that is never killed for being slow.
+    /// Stop grace period in seconds. [`FOR_EVER`] means that the process is never killed for
+    /// exceeding it.
     pub stop_timeout: Option<u32>,
     pub cpu: Option<MilliCpus>,
     pub memory: Option<Bytes>,
-    /// Swap was asked for, too.
+    /// Whether the client also requested swap.
     pub swap: bool,
     pub disk: Option<DiskSize>,
-    /// Outbound connections if not said.
+    /// The network mode. Defaults to egress-only networking.
     pub network: Option<NetworkMode>,
     pub auto_remove: bool,
-    /// As `ContainerSpec::volumes` has them.
+    /// Mounts, encoded as in `ContainerSpec::volumes`.
     pub volumes: Vec<String>,
     pub exposed_ports: Vec<String>,
     pub extra_hosts: Vec<(String, String)>,
@@ -53,13 +54,13 @@ pub struct ContainerOptions {
     pub labels: BTreeMap<String, String>,
     pub confinement: Confinement,
     pub memory_reservation: Option<Bytes>,
-    /// See `Shares::cpu`.
+    /// Relative CPU weight; see `Shares::cpu`.
     pub cpu_shares: Option<u16>,
-    /// Where the client asked for others than will count.
+    /// Warning for the client if the requested CPU shares were rounded.
     pub shares_warning: Option<String>,
     pub restart: RestartPolicy,
     pub health: HealthcheckRequest,
-    /// What runs a health check that is one line of text.
+    /// Shell command that runs a `CMD-SHELL` health check.
     pub shell: Vec<String>,
     pub log: LogConfigRequest,
 }
@@ -76,21 +77,22 @@ pub struct PlacementScope {
     pub datastore: Option<DatastoreId>,
 }
 
-/// A spec, and what its owner should know.
+/// A container spec, and warnings for the client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Merged {
     pub spec: ContainerSpec,
     pub warnings: Vec<String>,
 }
 
-/// A grace that nobody lives to see the end of: 136 years.
+/// A stop grace period that is effectively infinite (136 years).
 pub const FOR_EVER: u32 = u32::MAX;
 
 pub const STOP_TIMEOUT_SECONDS: u32 = 10;
 const SHM_SIZE: Bytes = Bytes::mib(64);
 
-/// Merges as the engine does. `reference` is the image as the client named it, `body` the request
-/// to the letter, for inspect.
+/// Merges the client's options, the image's config and the endpoint's defaults as Docker Engine
+/// does. `reference` is the image name as the client wrote it. `body` is the verbatim request,
+/// stored for inspect.
 pub fn merge(
     id: ContainerId,
     wanted: ContainerOptions,
@@ -142,7 +144,7 @@ pub fn merge(
     }));
     let health = health.check(&shell)?.map(Box::new);
     let hostname = if wanted.hostname.is_empty() { id.short() } else { wanted.hostname };
-    // Who names CPUs and no amount of them asks for as many as there are.
+    // With a cpuset but no CPU limit, allocate enough vCPUs to include the highest CPU in the set.
     let named = confinement::highest_cpu(&wanted.confinement.cpus)?.map_or(0, |cpu| cpu + 1);
     let demand = Demand {
         cpu: wanted.cpu.unwrap_or_else(|| defaults.cpu.max(MilliCpus::whole(named))),
@@ -190,12 +192,12 @@ pub fn merge(
     Ok(Merged { spec, warnings })
 }
 
-/// Docker's least memory of a container.
+/// Docker's minimum memory limit for a container.
 pub const MEMORY_MIN: Bytes = Bytes::mib(6);
-/// Less holds no file system with a journal.
+/// Minimum size of a delta disk. A smaller disk cannot hold a journaling file system.
 const DISK_MIN: Bytes = Bytes::mib(16);
 
-/// Refuses what could be placed but never run.
+/// Rejects memory and disk sizes that could be placed but are too small to run.
 fn check_sizes(wanted: &ContainerOptions) -> Result<(), Invalid> {
     if wanted.memory.is_some_and(|memory| memory < MEMORY_MIN) {
         return Err(Invalid::bad("Minimum memory limit allowed is 6MB"));
@@ -210,7 +212,8 @@ fn default_shell() -> Vec<String> {
     vec!["/bin/sh".to_owned(), "-c".to_owned()]
 }
 
-/// What parts of a demand say of each other; `cpus` is a list of virtual ones.
+/// Checks that the parts of a demand are consistent. `cpus` is the cpuset, which refers to the VM's
+/// virtual CPUs.
 pub fn check_demand(demand: &Demand, cpus: &str) -> Result<(), Invalid> {
     if demand.memory_reservation > demand.memory {
         return Err(Invalid::bad(
@@ -228,8 +231,8 @@ pub fn check_demand(demand: &Demand, cpus: &str) -> Result<(), Invalid> {
     }
 }
 
-/// Entrypoint and command. An entrypoint of the client's own takes the image's command away with
-/// the image's entrypoint; one empty word is an entrypoint that is taken away.
+/// Returns the entrypoint and the command. A client entrypoint replaces the image's entrypoint and
+/// discards the image's command. A single empty string clears the entrypoint.
 fn command_line(wanted: &ContainerOptions, image: &ImageConfig) -> (Vec<String>, Vec<String>) {
     let given = wanted.entrypoint.as_deref();
     let command = if given.is_none_or(<[String]>::is_empty) && wanted.command.is_empty() {
@@ -245,8 +248,8 @@ fn command_line(wanted: &ContainerOptions, image: &ImageConfig) -> (Vec<String>,
     (entrypoint, command)
 }
 
-/// The image's variables, those of the client in their place, then the client's other ones. A
-/// name of the client's without `=` takes the variable away.
+/// Merges environments: the client's variables replace the image's in place, and new variables are
+/// appended. A client entry without `=` removes the variable.
 pub(in crate::translate) fn environment(image: &[String], client: &[String]) -> Vec<String> {
     let name = |entry: &str| entry.split('=').next().unwrap_or_default().to_owned();
     let mut merged: Vec<String> = image.to_vec();
@@ -264,7 +267,8 @@ pub(in crate::translate) fn environment(image: &[String], client: &[String]) -> 
     merged
 }
 
-/// A zero byte ends a text in the guest's kernel: it would cut what follows off unseen.
+/// Validates the strings in the options. Rejects NUL bytes, at which the guest kernel would
+/// silently truncate a string.
 fn check_texts(wanted: &ContainerOptions) -> Result<(), Invalid> {
     let words =
         wanted.entrypoint.iter().flatten().chain(&wanted.command).chain(&wanted.environment);
@@ -294,8 +298,8 @@ fn check_host_name(name: &str) -> Result<(), Invalid> {
     if fits { Ok(()) } else { Err(Invalid::bad(format!("invalid hostname format: {name}"))) }
 }
 
-/// What the client has mounted, and the image's volumes where nothing else is: as directories of the
-/// container's own disk, whatever their texts look like.
+/// Returns the client's mounts, plus the image's volumes at unused paths. An image volume always
+/// becomes a directory on the delta disk, even if its text looks like an encoded mount.
 fn volumes(wanted: &ContainerOptions, image: &ImageConfig) -> Vec<String> {
     let mounted = wanted.volumes.iter().map(|text| Mount::read(text).path().to_owned());
     let memory = wanted.confinement.tmpfs.iter().map(|mount| mounts::clean(&mount.path));
@@ -327,7 +331,8 @@ fn union(one: &[String], other: &[String]) -> Vec<String> {
     one.iter().chain(other).collect::<BTreeSet<_>>().into_iter().cloned().collect()
 }
 
-/// A client's container must not pass for the builder, which is hidden and gets the endpoint's builds.
+/// Rejects the builder label. A client's container must not impersonate the builder, which is
+/// hidden and receives the endpoint's builds.
 pub(crate) fn check_not_builder(spec: &ContainerSpec) -> Result<(), Invalid> {
     let label = berth_model::builder::BUILDER_LABEL;
     match spec.labels.contains_key(label) {

@@ -12,7 +12,7 @@ use berth_model::stream::Sample;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
-/// What the engine passes on of the kernel's account of memory.
+/// The cgroup `memory.stat` counters that Docker Engine reports.
 const MEMORY: [&str; 31] = [
     "active_anon",
     "active_file",
@@ -47,7 +47,7 @@ const MEMORY: [&str; 31] = [
     "workingset_refault",
 ];
 
-/// One answer; `before` is the sample before it, if there was one.
+/// Renders one stats response. `before` is the previous sample, if any.
 pub fn show(vm: &ContainerVm, before: Option<&Sample>, now: &Sample) -> Value {
     let mut shown = nothing(vm);
     shown["read"] = json!(time::show_ns(now.time_ns));
@@ -82,7 +82,7 @@ pub fn show(vm: &ContainerVm, before: Option<&Sample>, now: &Sample) -> Value {
     shown
 }
 
-/// The answer for one that does not run.
+/// Renders the stats response for a container that is not running.
 pub fn nothing(vm: &ContainerVm) -> Value {
     json!({
         "name": format!("/{}", vm.name),
@@ -138,7 +138,7 @@ mod tests {
         let before = Sample { cpu_ns: 1000, machine_cpu_ns: 10_000, cpus: 2, ..Sample::default() };
         let now = Sample { cpu_ns: 6000, machine_cpu_ns: 30_000, ..before.clone() };
         let shown = show(&vm(running(), ContainerOptions::default()), Some(&before), &now);
-        // As the stock client does.
+        // Compute the CPU percentage with the Docker CLI's formula.
         let number = |stats: &str, path: &str| shown[stats].pointer(path).and_then(Value::as_f64);
         let change =
             |path: &str| number("cpu_stats", path).unwrap() - number("precpu_stats", path).unwrap();

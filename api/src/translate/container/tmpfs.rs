@@ -12,7 +12,7 @@ use serde::Deserialize;
 pub struct TmpfsOptions {
     pub size_bytes: Option<i64>,
     pub mode: Option<u32>,
-    /// Each a name, or a name and a value.
+    /// Mount options, each as `[name]` or `[name, value]`.
     pub options: Option<Vec<Vec<String>>>,
 }
 

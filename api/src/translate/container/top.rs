@@ -1,7 +1,7 @@
 //! `docker top`: processes in the columns that `ps` would show.
 //!
-//! The engine runs its host's `ps`; an image need not have one, so its usual arguments are read here,
-//! and others are refused by name.
+//! Docker Engine runs its host's `ps`. An image need not contain `ps`, so this module interprets
+//! the common arguments itself and refuses other arguments by name.
 
 use crate::translate::{Invalid, time};
 use berth_model::container::guest_operation::ProcessInfo;
@@ -12,14 +12,15 @@ use serde_json::{Value, json};
 #[derive(Clone, Copy, Debug)]
 pub struct ColumnContext {
     pub now: Timestamp,
-    /// Of the container VM.
+    /// Memory size of the container VM.
     pub memory: Bytes,
 }
 
-/// A column by the names that `ps -o` knows, with its title.
+/// A `ps` column: its `ps -o` names, its title and its formatter.
 struct Column(&'static [&'static str], &'static str, fn(&ProcessInfo, ColumnContext) -> String);
 
-/// Columns that may be asked for: there may be many processes to show in them.
+/// Maximum number of columns in one request. Bounds the response size, since there may be many
+/// processes.
 const COLUMNS_MAX: usize = 64;
 
 const COLUMNS: &[Column] = &[
@@ -47,7 +48,7 @@ const COLUMNS: &[Column] = &[
     Column(&["cmd", "args", "command"], "CMD", |process, _| process.command.clone()),
 ];
 
-/// The answer of `GET /containers/{id}/top`.
+/// Renders the response to `GET /containers/{id}/top`.
 pub fn show(
     arguments: &str,
     processes: &[ProcessInfo],
@@ -64,12 +65,12 @@ pub fn show(
 
 fn columns(arguments: &str) -> Result<Vec<(&'static str, &'static Column)>, Invalid> {
     let arguments = arguments.trim();
-    // `w` asks for wide lines; all are.
+    // Ignore the `w` (wide) option, because output is never truncated.
     match arguments.replace('w', "").as_str() {
         "" | "-ef" | "-e -f" | "-f" => {
             let names = ["user", "pid", "ppid", "c", "stime", "tty", "time", "cmd"];
             let mut columns = named(&names)?;
-            // Names under the title of numbers: so does `ps`.
+            // Like `ps -ef`, show user names under the title `UID`.
             columns[0].0 = "UID";
             return Ok(columns);
         }
@@ -86,7 +87,7 @@ fn columns(arguments: &str) -> Result<Vec<(&'static str, &'static Column)>, Inva
     }
     let listed = ["-eo", "-o", "-axo", "axo", "-e -o", "o"].iter().find_map(|option| {
         let rest = arguments.strip_prefix(option)?;
-        // After a dash the list may follow at once.
+        // After an option with a dash, the column list may follow without a separator.
         let apart = rest.starts_with(|c: char| c.is_whitespace() || c == '=');
         (apart || option.starts_with('-') && !rest.is_empty()).then(|| rest.trim())
     });
@@ -131,7 +132,7 @@ fn clock(ns: u64) -> String {
     format!("{:02}:{:02}:{:02}", seconds / 3600, seconds / 60 % 60, seconds % 60)
 }
 
-/// The time of day, UTC.
+/// Formats the process's start time as `HH:MM` in UTC.
 fn started(process: &ProcessInfo, around: ColumnContext) -> String {
     let started = Timestamp(around.now.0.saturating_sub(process.age_ns / 1_000_000));
     let shown = time::show(started);

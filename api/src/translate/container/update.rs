@@ -8,8 +8,8 @@ use berth_model::command::ContainerUpdate;
 use berth_model::{ContainerVm, MilliCpus, RestartPolicy};
 use serde_json::Value;
 
-/// What is to be otherwise for `vm`, with what its owner should know; what the body leaves at its zero
-/// stays.
+/// Parses an update for `vm`, and returns it with warnings for the client. Fields that are zero in
+/// the body stay unchanged.
 pub fn read(checked: Value, vm: &ContainerVm) -> Result<(ContainerUpdate, Vec<String>), Invalid> {
     let body: HostConfig = serde_json::from_value(checked)
         .map_err(|error| Invalid::bad(format!("invalid update: {error}")))?;
@@ -54,11 +54,12 @@ pub fn read(checked: Value, vm: &ContainerVm) -> Result<(ContainerUpdate, Vec<St
     Ok((update, warnings))
 }
 
-/// Inspect shows these as they were asked for, and further updates must fit them.
+/// Fields that an update writes back to the stored create request. Inspect echoes these fields, and
+/// later updates are validated against them.
 const STORED_FIELDS: [&str; 6] =
     ["CpuPeriod", "CpuQuota", "CpuShares", "Memory", "MemorySwap", "NanoCpus"];
 
-/// The create request of `vm` with what an update asks for in its place.
+/// Returns the stored create request of `vm` with the update's fields applied.
 pub fn request(checked: &Value, vm: &ContainerVm) -> String {
     let says = |name: &str| !checked[name].is_null() && checked[name] != 0;
     let said: Vec<&str> = STORED_FIELDS.into_iter().filter(|&name| says(name)).collect();
@@ -73,7 +74,8 @@ pub fn request(checked: &Value, vm: &ContainerVm) -> String {
     Value::Object(request).to_string()
 }
 
-/// A new quota counts in the period of before, and a new period for the quota of before.
+/// Computes the new CPU limit. A new quota is combined with the previous period, and a new period
+/// with the previous quota.
 fn cpu(body: &HostConfig, made: &HostConfig) -> Result<Option<MilliCpus>, Invalid> {
     if body.cpu_quota.is_some_and(|quota| quota < 0) {
         return Err(Invalid::bad(
@@ -94,7 +96,8 @@ fn cpu(body: &HostConfig, made: &HostConfig) -> Result<Option<MilliCpus>, Invali
     wish.cpu()
 }
 
-/// CPUs are counted, or a quota of a period: an update keeps to what the container was made with.
+/// Rejects an update that switches between `NanoCpus` and a quota and period. The container keeps
+/// the form that it was created with.
 fn check_cpu_form(body: &HostConfig, made: &HostConfig) -> Result<(), Invalid> {
     let pairs = [
         (body.nano_cpus, "Nano CPUs", made.cpu_period, "CPU Period"),
@@ -161,7 +164,7 @@ mod tests {
         assert_eq!(check(made, json!({"CpuShares": 0, "NanoCpus": null, "PidsLimit": 7})), made);
         let memory = r#"{"HostConfig":{"CpuShares":2,"Init":true,"Memory":7},"Image":"a"}"#;
         assert_eq!(check(made, json!({"Memory": 7})), memory);
-        // Made through `/v1`, or with what is no object and says nothing.
+        // The container was created through `/v1`, or its stored `HostConfig` is not an object.
         let quota = r#"{"HostConfig":{"CpuQuota":50000}}"#;
         for made in ["", r#"{"HostConfig":[]}"#, r#"{"HostConfig":null}"#] {
             assert_eq!(check(made, json!({"CpuQuota": 50_000})), quota, "{made}");
@@ -170,7 +173,7 @@ mod tests {
 
     #[test]
     fn zeros_leave_things_as_they_are() {
-        // As the stock client sends it for `docker update -m 64m --memory-swap 64m`.
+        // The body that the Docker CLI sends for `docker update -m 64m --memory-swap 64m`.
         let body = json!({
             "Memory": 64 << 20, "MemorySwap": 64 << 20, "CpuShares": 0, "NanoCpus": 0,
             "CpusetCpus": "", "PidsLimit": 0, "RestartPolicy": {"Name": "", "MaximumRetryCount": 0},

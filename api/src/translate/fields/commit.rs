@@ -1,5 +1,5 @@
-//! The rows of the body of `POST /commit`: the container settings that an image can store. The
-//! other settings apply only to one container.
+//! Field rules for the body of `POST /commit`. Only settings that an image can store are honoured.
+//! The other settings apply only to a container.
 
 use super::Rule::{Honoured, Never};
 use super::{Default, Field, Rule};

@@ -1,4 +1,4 @@
-//! The rows of `POST /containers/create`: `Config`, `HostConfig` and `NetworkingConfig`.
+//! Field rules for `POST /containers/create`: `Config`, `HostConfig` and `NetworkingConfig`.
 
 use super::Default::Text;
 use super::Rule::{Honoured, Ignored, Never, NotYet, Weighed, Within};
@@ -218,7 +218,8 @@ fn check_memory_nodes(value: &Value) -> Result<(), FieldRefusal> {
     if is_default { Ok(()) } else { Err(FieldRefusal::NotYet(MEMORY_SET)) }
 }
 
-/// Clients look for the `default` that they asked for.
+/// Accepts only the default isolation. The field is kept, because clients expect inspect to echo
+/// `default`.
 fn check_isolation(value: &Value) -> Result<(), FieldRefusal> {
     match value.as_str() {
         None if value.is_null() => Ok(()),
@@ -227,7 +228,8 @@ fn check_isolation(value: &Value) -> Result<(), FieldRefusal> {
     }
 }
 
-/// There is one runtime. Clients that name the engine's own mean that nothing special is wanted.
+/// berth has a single runtime. Docker Engine's default runtime names are accepted, because clients
+/// use them to mean "no special runtime".
 fn check_runtime(value: &Value) -> Result<(), FieldRefusal> {
     match value.as_str().unwrap_or_default() {
         "" | "vm" | "runc" | "io.containerd.runc.v2" => Ok(()),
@@ -238,7 +240,7 @@ fn check_runtime(value: &Value) -> Result<(), FieldRefusal> {
 fn check_mounts(value: &Value) -> Result<(), FieldRefusal> {
     for mount in value.as_array().into_iter().flatten() {
         match mount.get("Type").and_then(Value::as_str) {
-            // Without a type it is refused as the engine refuses it.
+            // A mount without a type is refused later, with Docker Engine's message.
             Some("bind" | "tmpfs" | "volume") | None => {}
             Some("npipe") => return Err(FieldRefusal::Never(NAMED_PIPE)),
             Some(_) => return Err(FieldRefusal::NotYet(MOUNTS)),

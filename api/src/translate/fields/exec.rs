@@ -1,10 +1,11 @@
-//! The rows of the bodies of `docker exec`. A container VM supports all of their fields.
+//! Field rules for the request bodies of `docker exec`. A container VM supports all of their
+//! fields.
 
 use super::Field;
 use super::Rule::Honoured;
 
-/// `POST /containers/{id}/exec`. `Privileged` gives every capability over the container VM's own
-/// kernel.
+/// Field rules for `POST /containers/{id}/exec`. `Privileged` grants every capability in the
+/// container VM's own kernel.
 pub const EXEC_CREATE: &[Field] = &[
     Field("AttachStdin", Honoured),
     Field("AttachStdout", Honoured),
@@ -19,6 +20,7 @@ pub const EXEC_CREATE: &[Field] = &[
     Field("WorkingDir", Honoured),
 ];
 
-/// `POST /exec/{id}/start`. Whether there is a terminal was settled at create.
+/// Field rules for `POST /exec/{id}/start`. Whether the process has a terminal was decided when the
+/// exec was created.
 pub const EXEC_START: &[Field] =
     &[Field("Detach", Honoured), Field("Tty", Honoured), Field("ConsoleSize", Honoured)];

@@ -7,7 +7,7 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::iter::once;
 
-/// Every path below `T`, in the notation of [`super::Field`].
+/// Returns every field path below `T`, in the notation of [`super::Field`].
 pub fn field_paths<T: DeserializeOwned>() -> BTreeSet<String> {
     let found = RefCell::default();
     T::deserialize(Probe { path: String::new(), found: &found }).expect("a probe fits any type");
@@ -83,7 +83,8 @@ impl<'de> Deserializer<'de> for Probe<'_> {
         visitor.visit_unit()
     }
 
-    /// Numbers. Any other type fails here, so no part of a type is skipped silently.
+    /// Supplies 0 for numbers. Any other type that reaches this method fails, so no part of a type
+    /// is skipped silently.
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         visitor.visit_u8(0)
     }

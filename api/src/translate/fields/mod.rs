@@ -32,7 +32,7 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-/// The table of each request body, by the path that it is posted to.
+/// The field table for each request body, keyed by route path.
 pub const BODIES: &[(&str, &[Field])] = &[
     ("/containers/create", CONTAINER_CREATE),
     ("/commit", COMMIT),
@@ -44,28 +44,28 @@ pub const BODIES: &[(&str, &[Field])] = &[
     ("/networks/{id}/disconnect", NETWORK_DISCONNECT),
 ];
 
-/// What becomes of a field.
+/// How berth treats a request field.
 #[derive(Clone, Copy, Debug)]
 pub enum Rule {
     Honoured,
     /// Accepted without effect, because Docker Engine on Linux with the classic image store ignores it.
     /// Inspect may show it.
     Ignored,
-    /// Refused for good unless it has its default: what a container VM cannot be, and what to do
-    /// instead.
+    /// Permanently refused unless the value is a default. The text explains the limitation and the
+    /// alternative.
     Never(&'static str, &'static [Default]),
-    /// Refused until it is built, unless it has its default.
+    /// Not implemented yet, so refused unless the value is a default.
     NotYet(&'static str, &'static [Default]),
-    /// Decided by its value.
+    /// Accepted or refused depending on the value, as decided by this function.
     Weighed(fn(&Value) -> Result<(), FieldRefusal>),
     /// Part of a field that is refused as a whole.
     Within,
 }
 
-/// A value that counts as not set, beside null, "", 0, false, [] and {}.
+/// A value that counts as unset, in addition to null, "", 0, false, [] and {}.
 #[derive(Clone, Copy, Debug)]
 pub enum Default {
-    /// Without regard to case: docker-py sends `False`.
+    /// Compared case-insensitively, because docker-py sends `False`.
     Text(&'static str),
     Number(i64),
 }
@@ -77,12 +77,12 @@ pub enum FieldRefusal {
     NotYet(&'static str),
 }
 
-/// One row: a path in the document's terms. `.` goes into an object, `[]` into the items of a
-/// list, `{}` into the values of a map.
+/// One table row: a field path and its rule. In the path, `.` selects an object member, `[]` the
+/// items of a list, and `{}` the values of a map.
 #[derive(Clone, Copy, Debug)]
 pub struct Field(pub &'static str, pub Rule);
 
-/// A field was set to something that is not done.
+/// A field was set to an unsupported value.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refused {
     #[error("{field} is refused: {reason}")]
@@ -101,7 +101,7 @@ impl Refused {
     }
 }
 
-/// Rows by path, without regard to case.
+/// Field rules, indexed by case-insensitive path.
 pub struct Table {
     rows: BTreeMap<String, Field>,
 }
@@ -115,14 +115,15 @@ static NETWORK_CONNECT_TABLE: LazyLock<Table> = LazyLock::new(|| Table::new(NETW
 static NETWORK_DISCONNECT_TABLE: LazyLock<Table> = LazyLock::new(|| Table::new(NETWORK_DISCONNECT));
 static VOLUME_CREATE_TABLE: LazyLock<Table> = LazyLock::new(|| Table::new(VOLUME_CREATE));
 
-/// Checks the body of `POST /containers/create`: what it holds that is honoured, under the
-/// document's names.
+/// Checks the body of `POST /containers/create`. Returns the accepted fields, with names spelled as
+/// in the API document.
 pub fn check_container_create(mut body: Value) -> Result<Value, Refused> {
     place_runtime(&mut body);
     CREATE_TABLE.check("", body)
 }
 
-/// docker-py names the runtime beside `HostConfig`, where older engines looked for it, too.
+/// Copies a top-level `Runtime` into `HostConfig`. docker-py sends it at the top level, which older
+/// Docker Engines also accepted.
 fn place_runtime(body: &mut Value) {
     let said = body.get("Runtime").filter(|runtime| !runtime.is_null());
     let Some(runtime) = said.cloned() else { return };
@@ -135,12 +136,12 @@ fn place_runtime(body: &mut Value) {
     }
 }
 
-/// As [`check_container_create`], for `POST /commit`.
+/// Like [`check_container_create`], for `POST /commit`.
 pub fn check_commit(body: Value) -> Result<Value, Refused> {
     COMMIT_TABLE.check("", body)
 }
 
-/// What an update changes; the rest of its body can only be said at create.
+/// Fields that an update can change. The other fields of the body can be set only at creation.
 const UPDATED: [&str; 11] = [
     "CpuShares",
     "Memory",
@@ -155,10 +156,11 @@ const UPDATED: [&str; 11] = [
     "RestartPolicy",
 ];
 
-/// Honoured at create, and fixed by it. Whatever else the body may have is refused there, too.
+/// Fields that are honoured at creation but cannot be updated. The remaining fields of an update
+/// body are refused at creation too.
 const FIXED: [&str; 3] = ["Init", "MemorySwappiness", "Ulimits"];
 
-/// As [`check_container_create`], for `POST /containers/{id}/update`, whose body is a part of
+/// Like [`check_container_create`], for `POST /containers/{id}/update`, whose body is a subset of
 /// `HostConfig`.
 pub fn check_container_update(body: Value) -> Result<Value, Refused> {
     let Value::Object(members) = CREATE_TABLE.check("HostConfig", body)? else {
@@ -177,38 +179,38 @@ pub fn check_container_update(body: Value) -> Result<Value, Refused> {
     Ok(Value::Object(kept))
 }
 
-/// As [`check_container_create`], for `POST /containers/{id}/exec`.
+/// Like [`check_container_create`], for `POST /containers/{id}/exec`.
 pub fn check_exec_create(body: Value) -> Result<Value, Refused> {
     EXEC_CREATE_TABLE.check("", body)
 }
 
-/// As [`check_container_create`], for `POST /exec/{id}/start`.
+/// Like [`check_container_create`], for `POST /exec/{id}/start`.
 pub fn check_exec_start(body: Value) -> Result<Value, Refused> {
     EXEC_START_TABLE.check("", body)
 }
 
-/// As [`check_container_create`], for `POST /volumes/create`.
+/// Like [`check_container_create`], for `POST /volumes/create`.
 pub fn check_volume_create(body: Value) -> Result<Value, Refused> {
     VOLUME_CREATE_TABLE.check("", body)
 }
 
-/// As [`check_container_create`], for `POST /networks/create`.
+/// Like [`check_container_create`], for `POST /networks/create`.
 pub fn check_network_create(body: Value) -> Result<Value, Refused> {
     NETWORK_CREATE_TABLE.check("", body)
 }
 
-/// As [`check_container_create`], for `POST /networks/{id}/connect`.
+/// Like [`check_container_create`], for `POST /networks/{id}/connect`.
 pub fn check_network_connect(body: Value) -> Result<Value, Refused> {
     NETWORK_CONNECT_TABLE.check("", body)
 }
 
-/// As [`check_container_create`], for `POST /networks/{id}/disconnect`.
+/// Like [`check_container_create`], for `POST /networks/{id}/disconnect`.
 pub fn check_network_disconnect(body: Value) -> Result<Value, Refused> {
     NETWORK_DISCONNECT_TABLE.check("", body)
 }
 
-/// Checks the query of a request to `endpoint` (`GET /containers/json`): what it holds that is
-/// honoured.
+/// Checks the query of a request to the route `endpoint`, such as `GET /containers/json`. Returns
+/// the accepted parameters.
 pub fn check_query(
     endpoint: &str,
     query: Vec<(String, String)>,
@@ -275,8 +277,8 @@ impl Table {
 }
 
 impl Table {
-    /// As [`is_default`], and a structure of which no member is set. A map is another matter: a
-    /// key alone asks for something (`--tmpfs /x` is `{"/x": ""}`).
+    /// Like [`is_default`], but also true for a struct with no member set. Maps do not qualify,
+    /// because a key alone is a request (`--tmpfs /x` is `{"/x": ""}`).
     fn is_unset(&self, path: &str, value: &Value, defaults: &[Default]) -> bool {
         is_default(value, defaults)
             || self.has_under(path, ".")
@@ -288,7 +290,8 @@ impl Table {
     }
 }
 
-/// Whether the field is kept; a refused one with its default is left out.
+/// Applies `rule` and returns whether to keep the field. An unsupported field that has its default
+/// value is dropped.
 fn keep(
     path: &str,
     rule: Rule,
@@ -309,7 +312,7 @@ fn keep(
     }
 }
 
-/// Whether a value says nothing: what the stock clients send for what was not asked for.
+/// Whether a value counts as unset, as Docker clients send it for options that were not specified.
 fn is_default(value: &Value, defaults: &[Default]) -> bool {
     let empty = match value {
         Value::Null | Value::Bool(false) => true,

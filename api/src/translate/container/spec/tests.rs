@@ -44,7 +44,8 @@ fn words(text: &str) -> Vec<String> {
     text.split_whitespace().map(str::to_owned).collect()
 }
 
-/// Entrypoint and command of a client over an image with `e` and `c`.
+/// Merges a client's entrypoint and command with an image whose entrypoint is `e` and whose command
+/// is `c`.
 fn check(entrypoint: Option<&[&str]>, command: &str) -> String {
     let wanted = ContainerOptions {
         entrypoint: entrypoint.map(|all| all.iter().map(|w| (*w).to_owned()).collect()),
@@ -201,7 +202,8 @@ fn bodies_of_stock_clients_become_specs() {
 }
 
 proptest! {
-    /// A model of the rule: later wins, a name alone removes, names stay unique.
+    /// Compares with a map model: a later entry wins, a bare name removes the variable, and names
+    /// stay unique.
     #[test]
     fn environment_is_a_map_in_order(
         image in proptest::collection::vec("[A-C]=[a-z]", 0..3),
