@@ -1,11 +1,12 @@
-//! `berth bench storage`: what containers get of their disks, and how long volumes take to be made, mounted
-//! and kept.
+//! `berth bench storage`: measures the disk performance of containers, and the time to create,
+//! mount and snapshot volumes.
 //!
-//! On a cell that is up, by the programs that its users have: `docker`, `fio` and `berth`. The same jobs of
-//! fio run in containers, on the host, and in containers of a Docker Engine, if there is one, so that one run
-//! on one machine tells how far apart they are. Both endpoints need the image `fio`, of `cargo xtask images`.
+//! The benchmark runs on a live cell with the ordinary clients: `docker`, `fio` and `berth`. The
+//! same fio jobs run in berth containers, on the host and, for comparison, in containers of a
+//! Docker Engine if one is given. Both endpoints need the image `fio` from `cargo xtask images`.
 //!
-//! Guarantees: every container and volume that it made is removed at the end, also if SIGINT or SIGTERM ends it.
+//! Guarantees: every container and volume that the benchmark creates is removed at the end, even
+//! after SIGINT or SIGTERM.
 
 use crate::clock;
 use crate::docker::{Docker, DockerError, stdout_of, with_cleanup};
@@ -18,7 +19,8 @@ use std::time::Instant;
 use tokio::process::Command;
 
 const BENCH: &str = "storage";
-/// Figure, what fio is told, and the unit. One transfer of a job in MiB/s is one MiB.
+/// Each job's figure name, fio arguments and unit. Jobs measured in MiB/s use 1 MiB blocks, so
+/// their IOPS equal their MiB/s.
 const JOBS: [(&str, &[&str], &str); 5] = [
     ("read_mib_per_second", &["--rw=read", "--bs=1M"], "MiB/s"),
     ("write_mib_per_second", &["--rw=write", "--bs=1M"], "MiB/s"),
@@ -27,23 +29,23 @@ const JOBS: [(&str, &[&str], &str); 5] = [
     ("synced_write_iops", &["--rw=write", "--bs=4k", "--fdatasync=1"], "1/s"),
 ];
 const HOST: &str = "host";
-/// Where a container has its volume.
+/// Mount point of the volume in a container.
 const MOUNTED: &str = "/volume";
-/// `docker run` with a volume, and as many without.
+/// Number of `docker run` samples with a volume, and also without a volume.
 const STARTS: usize = 10;
-/// Of a volume that is mounted, and of the same at rest.
+/// Number of snapshots taken of a volume while it is mounted, and again while it is idle.
 const SNAPSHOTS: usize = 20;
 
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The cell's Docker endpoint; without it the one that `docker` takes by itself.
+    /// The cell's Docker endpoint. `None` uses the default of the `docker` client.
     pub docker: Option<String>,
-    /// A Docker Engine.
+    /// The address of a Docker Engine to compare with.
     pub engine: Option<String>,
-    /// Where the host is measured.
+    /// The directory in which the host's own disk performance is measured.
     pub directory: PathBuf,
     pub volumes: u32,
-    /// For each job of fio.
+    /// Duration of each fio job.
     pub seconds: u32,
 }
 
@@ -57,7 +59,8 @@ pub enum StorageError {
     Directory(PathBuf, #[source] std::io::Error),
 }
 
-/// Runs the benchmark. `berth` is that program, and reaches the cell as its environment says.
+/// Runs the benchmark. `berth` is the path of the CLI, which finds the cell through its
+/// environment.
 pub async fn run(options: &Options, berth: &Path) -> Result<BenchReport, StorageError> {
     let cell = Docker::new(options.docker.clone());
     let engine = options.engine.clone().map(|host| Docker::new(Some(host)));
@@ -131,8 +134,8 @@ async fn volumes(sheet: &mut BenchReport, cell: &Docker, count: u32) -> Result<(
     first_starts(sheet, cell, &names).await
 }
 
-/// What a volume costs the first container that has it, whose host makes the disk. Turn by turn with one that
-/// has none.
+/// Measures the extra start time of the first container that mounts a volume, when the host creates
+/// the disk. Starts with and without volumes alternate.
 async fn first_starts(
     sheet: &mut BenchReport,
     cell: &Docker,
@@ -149,7 +152,8 @@ async fn first_starts(
     Ok(())
 }
 
-/// Turn by turn, so that what else the machine does slows down both.
+/// Measures `docker run` with and without a volume. The two alternate, so that other load on the
+/// machine affects both alike.
 async fn starts(sheet: &mut BenchReport, cell: &Docker) -> Result<(), StorageError> {
     let volume = cell.mount();
     let with: [&str; 2] = ["-v", &volume];
@@ -204,7 +208,7 @@ fn spread(sheet: &mut BenchReport, case: &str, each: &[f64]) {
 }
 
 impl Docker {
-    /// Of the volume that fio works on; the first that mounts it has it made.
+    /// Returns the `-v` argument for fio's volume, which is created on first use.
     fn mount(&self) -> String {
         format!("{}:{MOUNTED}", self.name("data"))
     }
@@ -215,7 +219,7 @@ impl Docker {
         self.ask(&[&run[..], flags, &["fio"], command].concat()).await
     }
 
-    /// Milliseconds from the command to its end.
+    /// Returns the duration of `docker run ... true` in milliseconds.
     async fn start(&self, flags: &[&str]) -> Result<f64, DockerError> {
         let began = clock::now();
         self.run(flags, &["true"]).await?;
@@ -234,8 +238,8 @@ impl Docker {
     }
 }
 
-/// Arguments of fio. All jobs share a file that is written whole beforehand, so that none measures how a
-/// disk grows.
+/// Returns the fio arguments. All jobs share one file that is fully written beforehand, so that no
+/// job measures the growth of the disk image.
 fn jobs(directory: &Path, seconds: u32) -> Vec<String> {
     let shared = [
         "--output-format=json",
@@ -249,7 +253,8 @@ fn jobs(directory: &Path, seconds: u32) -> Vec<String> {
     let mut words: Vec<String> = shared.map(str::to_owned).into();
     words.push(format!("--runtime={seconds}"));
     words.push(format!("--directory={}", directory.display()));
-    // Behind the directory: fio looks for a file where it has been told until then.
+    // `--filename` must follow `--directory`, because fio resolves it against the directory set so
+    // far.
     words.push("--filename=fio".to_owned());
     for (figure, flags, _) in JOBS {
         words.extend([format!("--name={figure}"), "--stonewall".to_owned()]);
@@ -258,7 +263,7 @@ fn jobs(directory: &Path, seconds: u32) -> Vec<String> {
     words
 }
 
-/// One for each of [`JOBS`], in its unit.
+/// One result for each of [`JOBS`], in that job's unit.
 type Speeds = [f64; JOBS.len()];
 
 fn speeds(said: &str) -> Result<Speeds, StorageError> {
@@ -275,7 +280,7 @@ fn speeds(said: &str) -> Result<Speeds, StorageError> {
     struct Transfers {
         iops: f64,
     }
-    // Warnings stand before it.
+    // Skip any warnings that precede the JSON.
     let json = said.find('{').map_or(said, |at| &said[at..]);
     let answer: Answer = serde_json::from_str(json).map_err(StorageError::Fio)?;
     Ok(answer.jobs.map(|job| job.read.iops + job.write.iops))

@@ -22,22 +22,22 @@ pub const ZONE: &str = "zone";
 pub const RACK: &str = "rack";
 /// The class of each cluster's first datastore.
 pub const FAST: &str = "fast";
-/// The label that every other host has, with the value `yes`.
+/// The label that even-numbered hosts have, with the value `yes`.
 pub const FLASH: &str = "flash";
 
 pub const RACK_HOSTS: u32 = 16;
 const ZONE_RACKS: u32 = 16;
-/// Hosts of one cluster.
+/// Number of hosts per cluster.
 const CLUSTER_HOSTS: u32 = 32;
-/// Datastores that all hosts of one cluster reach.
+/// Number of datastores that the hosts of one cluster share.
 const CLUSTER_DATASTORES: u32 = 2;
 pub const VM_OVERHEAD: Bytes = Bytes::mib(96);
 pub const IMAGE: ImageId = ImageId::from_bytes([1; 32]);
 
-/// How many shapes the mix has.
+/// Number of VM shapes in the mix.
 pub const SHAPES: u32 = 6;
 
-/// What container VMs ask for, in turn: thousandths of a CPU, MiB of memory, GiB of disk.
+/// The VM shapes, used cyclically: thousandths of a CPU, MiB of memory, GiB of disk.
 const DEMANDS: [(u64, u64, u64); SHAPES as usize] = [
     (250, 128, 8),
     (500, 256, 8),
@@ -52,15 +52,15 @@ const DEMANDS: [(u64, u64, u64); SHAPES as usize] = [
 pub struct SyntheticCell {
     seed: u64,
     hosts: u32,
-    /// `None`: as many as the hosts fill.
+    /// Number of clusters. `None` derives it from the number of hosts.
     clusters: Option<u32>,
     capacity: Resources,
     datastore: Bytes,
 }
 
 impl SyntheticCell {
-    /// `fill`: the share of all hosts' memory that `vms` container VMs take together. Hosts are
-    /// never too small for the largest container VM, so fewer than that where there are few.
+    /// Sizes the hosts so that `vms` container VMs take the fraction `fill` of their total memory.
+    /// A host always fits the largest VM, so the fraction is lower if there are few VMs.
     pub fn new(hosts: u32, vms: u32, fill: Permille, seed: u64) -> Self {
         let charges: Vec<Resources> =
             (0..vms.max(1)).map(|number| demand(number).charge(VM_OVERHEAD)).collect();
@@ -79,7 +79,7 @@ impl SyntheticCell {
         Self { seed, hosts, clusters: None, capacity, datastore }
     }
 
-    /// The same hosts, divided evenly among this many clusters.
+    /// Divides the hosts evenly among this many clusters.
     pub fn with_clusters(self, clusters: u32) -> Self {
         Self { clusters: Some(clusters), ..self }
     }
@@ -88,7 +88,7 @@ impl SyntheticCell {
         self.clusters.unwrap_or(self.hosts.div_ceil(CLUSTER_HOSTS))
     }
 
-    /// Of each host.
+    /// Returns the capacity of each host.
     pub fn capacity(&self) -> Resources {
         self.capacity
     }
@@ -123,7 +123,7 @@ impl SyntheticCell {
         }
     }
 
-    /// For benchmarks in memory.
+    /// Returns the cell for in-memory benchmarks.
     pub fn cell(&self, strategy: Strategy) -> Cell {
         let clusters = self
             .clusters()
@@ -132,12 +132,12 @@ impl SyntheticCell {
         Cell { clusters: clusters.collect(), hosts: self.hosts().collect() }
     }
 
-    /// The one image, once a datastore that it lies on: one of each cluster.
+    /// Returns one record of the synthetic image per cluster, on the cluster's first datastore.
     pub fn images(&self) -> impl Iterator<Item = NewImage> {
         (0..self.cluster_count()).map(|cluster| image(datastore_id(cluster, 0)))
     }
 
-    /// The container VM with this number.
+    /// Returns the container VM with this number.
     pub fn container(&self, number: u32) -> NewContainer {
         NewContainer {
             id: self.container_id(number),
@@ -154,7 +154,7 @@ impl SyntheticCell {
     }
 }
 
-/// The one image, as it lies on this datastore.
+/// Returns the record of the synthetic image on this datastore.
 pub fn image(datastore: DatastoreId) -> NewImage {
     NewImage {
         id: IMAGE,
@@ -188,7 +188,7 @@ fn datastore_id(cluster: u32, which: u32) -> DatastoreId {
     DatastoreId::from_bytes(bytes)
 }
 
-/// What the container VM with this number needs.
+/// Returns the demand of the container VM with this number.
 pub fn demand(number: u32) -> Demand {
     let (cpu, memory, disk) = DEMANDS[number as usize % DEMANDS.len()];
     Demand {

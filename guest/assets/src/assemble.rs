@@ -1,5 +1,5 @@
 //! Assembles the files that a host needs to start a container VM: `vmlinuz`, `initramfs.img`,
-//! `modules/<kernel release>/` and `assets.json`. The last records the inputs:
+//! `modules/<kernel release>/` and `assets.json`. `assets.json` records the inputs:
 //! `{kernel_release, kernel_sha256, agent_sha256}`.
 //!
 //! The directory is named after its content. Assets therefore never change under a running
@@ -18,10 +18,11 @@ use crate::initramfs;
 use crate::kernel::Kernel;
 use crate::kernel_modules::{ModuleTree, parse_wanted};
 
-/// Raised when the layout of the directory or of the initramfs changes.
+/// Layout version. Increment it when the layout of the directory or of the initramfs changes.
 const LAYOUT: u32 = 4;
 
-/// Makes the directory in the cache, unless it is there. `agent` is the static program.
+/// Creates the assets directory in the cache unless it exists, and returns its path. `agent` is the
+/// statically linked guest agent.
 pub fn assemble(cache: &Cache, kernel: &Kernel, agent: &[u8]) -> Result<PathBuf> {
     let boot = parse_wanted(include_str!("../../modules.txt"));
     let nfs = parse_wanted(include_str!("../../modules-nfs.txt"));

@@ -35,13 +35,13 @@ impl Cache {
         Ok(Cache { root })
     }
 
-    /// Where an entry stands, or would stand.
+    /// Returns the path of an entry, whether or not it exists.
     pub fn path(&self, entry: impl AsRef<Path>) -> PathBuf {
         self.root.join(entry)
     }
 
-    /// Makes an entry: `fill` gets an empty directory, which takes the entry's name once it is full.
-    /// If another run was faster, its entry stays.
+    /// Creates an entry atomically: `fill` populates a temporary directory, which is then renamed.
+    /// If a concurrent process published the entry first, that entry is kept.
     pub fn publish(
         &self,
         entry: impl AsRef<Path>,
@@ -68,7 +68,7 @@ impl Cache {
         outcome.map(|()| finished)
     }
 
-    /// The newest entry below a folder.
+    /// Returns the most recently modified entry in a folder.
     pub fn newest(&self, folder: impl AsRef<Path>) -> Option<PathBuf> {
         let entries = fs::read_dir(self.path(folder)).ok()?;
         entries
@@ -82,12 +82,13 @@ impl Cache {
 
 const PARTIAL: &str = ".partial-";
 
-/// A name that is swept once this process is gone.
+/// Returns a temporary name that contains this process's ID, so that it can be cleaned up after the
+/// process exits.
 pub fn partial(name: &str) -> String {
     format!("{PARTIAL}{}-{name}", process::id())
 }
 
-/// Removes what runs that no longer live left half-made.
+/// Removes the partial entries of processes that no longer exist.
 fn sweep(folder: &Path) -> Result<()> {
     for entry in fs::read_dir(folder)? {
         let entry = entry?;

@@ -6,7 +6,7 @@
 const MAGIC: &[u8] = b"\x7fELF\x02\x01";
 const SEGMENT_INTERPRETER: u32 = 3;
 
-/// The bytes of the first section of this name.
+/// Returns the contents of the first section with this name.
 pub fn section<'a>(file: &'a [u8], name: &str) -> Option<&'a [u8]> {
     let table = Table::read(file, 0x28, 0x3a, 0x3c)?;
     let names_at = usize::from(u16_at(file, 0x3e)?);
@@ -17,7 +17,7 @@ pub fn section<'a>(file: &'a [u8], name: &str) -> Option<&'a [u8]> {
         .and_then(|header| contents(file, header))
 }
 
-/// Whether this is a program that the kernel starts without the help of a dynamic linker.
+/// Returns whether the file is an ELF program that needs no dynamic linker.
 pub fn is_static_program(file: &[u8]) -> bool {
     let Some(segments) = Table::read(file, 0x20, 0x36, 0x38) else { return false };
     segments.count > 0
@@ -27,7 +27,7 @@ pub fn is_static_program(file: &[u8]) -> bool {
         })
 }
 
-/// A table of headers of one size.
+/// The section header table or the program header table.
 struct Table {
     offset: usize,
     entry_size: usize,
@@ -77,7 +77,7 @@ fn u64_at(bytes: &[u8], at: usize) -> Option<usize> {
 pub mod tests {
     use super::*;
 
-    /// A file with one section beside the table of names.
+    /// Builds an ELF file with one section in addition to the section name table.
     pub fn file_with_section(name: &str, bytes: &[u8]) -> Vec<u8> {
         let names = [b"\0", name.as_bytes(), b"\0"].concat();
         let mut file = vec![0; 0x40];

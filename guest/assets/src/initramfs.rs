@@ -1,9 +1,12 @@
-//! The initramfs: the guest agent as `/init`, and the kernel modules that it loads first.
+//! Builds the initramfs: the guest agent as `/init`, and the kernel modules that the agent loads
+//! first.
 //!
-//! `/modules/NAME.ko` are the files, `/modules/order` names them one a line in the order in which
-//! they can be loaded at boot, and `/modules/nfs` those of the NFS client. `/modules/index` lists what a guest
-//! can fetch from its node. The same input gives the same bytes. It is not compressed: the guest would
-//! spend more time on unpacking it than the host saves on reading it.
+//! The modules are stored as `/modules/NAME.ko`. `/modules/order` lists the boot modules in load
+//! order, one per line, and `/modules/nfs` lists the modules of the NFS client. `/modules/index`
+//! lists the modules that a guest can fetch from its node.
+//!
+//! The output is reproducible. It is not compressed, because decompression would cost the guest
+//! more time than the host would save on reading it.
 
 use std::io::Write;
 

@@ -1,11 +1,14 @@
-//! The assets of an installed berth, which follow its agent and can get a newer kernel.
+//! Manages the guest assets of an installed berth. They are rebuilt when the agent changes, and can
+//! be moved to a newer kernel.
 //!
 //! ```text
-//! <root>/current         a link to the assets in use; a node follows it when it starts
-//! <root>/assets/KEY/     those and their predecessors
+//! <root>/current         symlink to the assets in use; a node resolves it when it starts
+//! <root>/assets/KEY/     the current assets and their predecessors
 //! <root>/pinned          present while the operator's own kernel is in use
 //! ```
-//! Running guests load modules of the kernel that they booted, so new assets keep those of earlier kernels.
+//!
+//! Running guests load modules of the kernel that they booted, so new assets keep the modules of
+//! earlier kernels.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -20,34 +23,37 @@ use crate::process::{command, succeed};
 
 pub const CURRENT: &str = "current";
 const PINNED: &str = "pinned";
-/// Directories of assets; a node that has not restarted still uses an older one.
+/// Number of asset directories to keep. A node that has not restarted still uses an older
+/// directory.
 const ASSETS_KEPT: usize = 3;
-/// Earlier kernels whose modules are kept.
+/// Number of earlier kernels whose modules are kept.
 const KERNELS_KEPT: usize = 3;
 
-/// Where the kernel comes from.
+/// The source of the guest kernel.
 pub enum Source<'a> {
-    /// The newest that is installed or came with berth; the distribution's if there is none.
+    /// The newest kernel that is installed or shipped with berth. If there is none, the
+    /// distribution's kernel is downloaded.
     Present,
-    /// The distribution's newest, if that is newer.
+    /// The distribution's newest kernel, if it is newer than the kernels already present.
     Newest,
-    /// These Debian packages, until `Newest` is asked for.
+    /// The kernel in these Debian packages. It stays pinned until `Newest` is requested.
     Packages(&'a [PathBuf]),
 }
 
 pub struct Installed {
-    /// `<root>/current`.
+    /// The path of the `<root>/current` symlink.
     pub link: PathBuf,
     pub release: String,
     pub has_changed: bool,
 }
 
-/// Whether the kernel in `root` came from [`Source::Packages`].
+/// Returns whether the kernel in `root` came from [`Source::Packages`].
 pub fn is_pinned(root: &Path) -> bool {
     root.join(PINNED).exists()
 }
 
-/// `packaged` holds the assets that came with berth, if any did.
+/// Builds the assets under `root` and makes them current. `packaged` is the directory of the assets
+/// shipped with berth, which may not exist.
 pub fn install(
     root: &Path,
     agent: &[u8],
@@ -84,7 +90,8 @@ pub fn install(
             before.as_deref().map_or(Ok(()), |before| keep_modules(before, &directory))?;
             let next = cache.path("next");
             let _not_there = fs::remove_file(&next);
-            // It may be an old directory that is used again.
+            // Update the modification time, which `prune` sorts by, because this may be an old
+            // directory that is reused.
             File::open(&directory)?.set_modified(fs::metadata(cache.path("lock"))?.modified()?)?;
             succeed(command("sync").arg("-f").arg(&directory)).map_err(std::io::Error::other)?;
             std::os::unix::fs::symlink(&directory, &next)?;
@@ -103,7 +110,7 @@ pub fn install(
     Ok(Installed { link, release: kernel.release, has_changed })
 }
 
-/// The numbers in a kernel release or in the name of its package.
+/// Extracts the numbers from a kernel release or package name, for version comparison.
 fn version(release: &str) -> Vec<u64> {
     release.split(|it: char| !it.is_ascii_digit()).filter_map(|it| it.parse().ok()).collect()
 }
@@ -149,7 +156,8 @@ fn prune(assets: &Path, current: &Path) -> std::io::Result<()> {
 mod tests {
     use super::*;
 
-    /// Assets as a package has them, of a kernel with one module and all others built in.
+    /// Creates packaged assets for a kernel that has one module file and all other modules built
+    /// in.
     fn packaged(directory: &Path, release: &str) -> PathBuf {
         let assets = directory.join(release);
         let modules = assets.join("modules").join(release);
@@ -164,7 +172,7 @@ mod tests {
         assets
     }
 
-    /// An ELF file with one segment and no interpreter.
+    /// Builds an ELF file with one segment and no interpreter.
     fn agent(mark: u8) -> Vec<u8> {
         let mut file = vec![0; 64 + 56];
         file[..6].copy_from_slice(b"\x7fELF\x02\x01");

@@ -1,8 +1,8 @@
-//! The guest's kernel: Debian's kernel for virtual machines, taken from its package.
+//! The guest kernel: Debian's cloud kernel, extracted from its package.
 //!
-//! The package is unpacked into the cache and never installed; the machine's own kernel, boot loader
-//! and modules stay what they are. Once there, a version is used until a refresh is asked for, so
-//! that building needs no network.
+//! The package is unpacked into the cache and never installed, so the host's own kernel, boot
+//! loader and modules are untouched. A cached version is used until a refresh is requested, so that
+//! builds need no network.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,20 +13,22 @@ use crate::cache::Cache;
 use crate::kernel_modules::{BUILTIN, ModuleTree};
 use crate::packages::{Apt, dependency_of};
 
-/// A package without content that depends on the newest kernel.
+/// The metapackage that depends on the newest cloud kernel.
 const META_PACKAGE: &str = "linux-image-cloud-amd64";
 
-/// The default directory of nfsd's legacy client tracking. The module has it only with that feature.
+/// The default directory of nfsd's legacy client tracking. The module contains this string only if
+/// it was built with that feature.
 const LEGACY_TRACKING: &[u8] = b"/var/lib/nfs/v4recovery";
 
 pub struct Kernel {
-    /// As `uname -r` prints it.
+    /// The kernel release, as `uname -r` prints it.
     pub release: String,
     pub image: PathBuf,
     pub modules: PathBuf,
 }
 
-/// The kernel from the cache, or from the archive.
+/// Returns the cached kernel. Downloads it from the Debian archive if none is cached or `refresh`
+/// is set.
 pub fn prepare(cache: &Cache, apt: &Apt, refresh: bool) -> Result<Kernel> {
     let folder = Path::new("packages").join(META_PACKAGE);
     let unpacked = match cache.newest(&folder).filter(|_| !refresh) {
@@ -36,13 +38,14 @@ pub fn prepare(cache: &Cache, apt: &Apt, refresh: bool) -> Result<Kernel> {
     Kernel::in_package(&unpacked)
 }
 
-/// The name of the newest kernel package in this machine's package lists: `linux-image-RELEASE`.
+/// Returns the name of the newest kernel package in the local package lists: `linux-image-RELEASE`.
 pub fn newest_package(apt: &Apt) -> Result<String> {
     apt.with_fresh_lists(|| dependency_of(META_PACKAGE, "linux-image-"))
         .context("cannot find Debian's cloud kernel in the package lists")
 }
 
-/// Unpacks a kernel package below `folder`. Debian's newer ones have their files in dependencies.
+/// Downloads a kernel package and unpacks it under `folder`. Newer Debian kernels keep their files
+/// in dependency packages, which are unpacked too.
 pub fn fetch(cache: &Cache, folder: &Path, apt: &Apt, package: &str) -> Result<PathBuf> {
     let release = package.trim_start_matches("linux-image-");
     let parts = ["binary", "modules"].map(|part| format!("linux-{part}-{release}"));
@@ -52,7 +55,8 @@ pub fn fetch(cache: &Cache, folder: &Path, apt: &Apt, package: &str) -> Result<P
 }
 
 impl Kernel {
-    /// The kernel in a directory that [`crate::assemble`] made, if that is one.
+    /// Returns the kernel in a directory created by [`crate::assemble`], or `None` if `assets` is
+    /// not such a directory.
     pub fn in_assets(assets: &Path) -> Option<Kernel> {
         let about = fs::read(assets.join("assets.json")).ok()?;
         let about: serde_json::Value = serde_json::from_slice(&about).ok()?;
@@ -61,7 +65,7 @@ impl Kernel {
         modules.join(BUILTIN).is_file().then_some(Kernel { release, image, modules })
     }
 
-    /// The kernel in an unpacked package. One that cannot run file servers is refused.
+    /// Returns the kernel in an unpacked package. Rejects a kernel that cannot run file servers.
     pub fn in_package(unpacked: &Path) -> Result<Kernel> {
         let boot = unpacked.join("boot");
         let release = fs::read_dir(&boot)
@@ -72,14 +76,16 @@ impl Kernel {
                 format!("no kernel in {}; delete that directory and try again", unpacked.display())
             })?;
         let image = boot.join(format!("vmlinuz-{release}"));
-        // A newer Debian may ship `lib` as a link to `usr/lib`, packages then only the latter.
+        // On newer Debian releases `lib` is a symlink to `usr/lib`, and packages contain only
+        // `usr/lib`.
         let roots = ["lib/modules", "usr/lib/modules"];
         let modules = roots
             .map(|root| unpacked.join(root).join(&release))
             .into_iter()
             .find(|folder| folder.is_dir())
             .with_context(|| format!("no modules of {release} in {}", unpacked.display()))?;
-        // A built-in nfsd cannot be inspected. The file server reports it if it lacks the feature.
+        // A built-in nfsd cannot be inspected. In that case the file server reports a missing
+        // feature at run time.
         let nfsd = ModuleTree::read(&modules)?.module("nfsd")?;
         ensure!(
             nfsd.is_none_or(|it| it.windows(LEGACY_TRACKING.len()).any(|it| it == LEGACY_TRACKING)),

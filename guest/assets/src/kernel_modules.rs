@@ -15,12 +15,12 @@ use crate::process::command;
 
 pub const BUILTIN: &str = "modules.builtin";
 
-/// A module as it goes into the initramfs.
+/// A kernel module, ready to be added to the initramfs.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Module {
-    /// With underscores, as the kernel shows it.
+    /// The module name with underscores, as the kernel shows it.
     pub name: String,
-    /// Uncompressed.
+    /// The uncompressed module file.
     pub bytes: Vec<u8>,
 }
 
@@ -28,7 +28,7 @@ pub struct Module {
 pub struct ModuleTree {
     files: BTreeMap<String, PathBuf>,
     builtin: BTreeSet<String>,
-    /// `modules.builtin`, as it was read.
+    /// The raw contents of `modules.builtin`.
     builtin_list: String,
     aliases: OnceCell<BTreeMap<String, String>>,
 }
@@ -37,7 +37,7 @@ pub struct ModuleTree {
 #[derive(Debug, Default, PartialEq, Eq)]
 struct ModuleInfo {
     depends: Vec<String>,
-    /// Not by symbol, but to be loaded before if there.
+    /// Soft dependencies (`softdep pre:`), which are loaded first if they exist.
     wants_before: Vec<String>,
     aliases: Vec<String>,
 }
@@ -56,7 +56,7 @@ impl ModuleTree {
         Ok(ModuleTree { files, builtin, builtin_list, aliases: OnceCell::new() })
     }
 
-    /// A module's uncompressed file. `None` if it is built into the kernel.
+    /// Returns a module's uncompressed file, or `None` if it is built into the kernel.
     pub fn module(&self, name: &str) -> Result<Option<Vec<u8>>> {
         if self.builtin.contains(name) {
             return Ok(None);
@@ -66,8 +66,8 @@ impl ModuleTree {
         uncompressed(file).map(Some)
     }
 
-    /// The wanted modules and all that they need, each after what it needs. What is built into the
-    /// kernel is left out; a name that the kernel knows nothing of is an error.
+    /// Returns the wanted modules and their dependencies, with each module after its dependencies.
+    /// Built-in modules are omitted. An unknown name is an error.
     pub fn load_order(&self, wanted: &[String]) -> Result<Vec<Module>> {
         let mut order = Vec::new();
         let mut seen = BTreeSet::new();
@@ -79,9 +79,10 @@ impl ModuleTree {
         Ok(order)
     }
 
-    /// Writes every module to `folder` as `NAME.ko`, for guests to load on demand, and returns the index in which
-    /// they look names up: lines `module NAME DEPENDENCY...`, in load order, and `alias PATTERN NAME`.
-    /// [`ModuleTree::read`] reads `folder` too.
+    /// Writes every module to `folder` as `NAME.ko`, for guests to load on demand. Returns the
+    /// index in which guests look up names. It has lines `module NAME DEPENDENCY...`, with the
+    /// dependencies in load order, and `alias PATTERN NAME`. [`ModuleTree::read`] can read `folder`
+    /// too.
     pub fn export(&self, folder: &Path) -> Result<String> {
         fs::create_dir_all(folder)
             .with_context(|| format!("cannot create {}", folder.display()))?;
@@ -103,7 +104,7 @@ impl ModuleTree {
             dependencies(&all, name, &mut BTreeSet::new(), &mut order);
             order.rotate_right(1);
             lines.push(format!("module {}\n", order.join(" ")));
-            // Those with a colon name hardware, which a guest does not have.
+            // Aliases with a colon identify hardware, which a guest does not have.
             let aliases = about.aliases.iter().filter(|alias| !alias.contains([':', ' ']));
             lines.extend(aliases.map(|it| format!("alias {} {name}\n", it.replace('-', "_"))));
         }
@@ -143,7 +144,7 @@ impl ModuleTree {
         Ok(())
     }
 
-    /// The module of this name, or the one with this alias.
+    /// Resolves a module name or an alias to a module name.
     fn resolve(&self, name: &str) -> Result<Option<String>> {
         let plain = name.replace('-', "_");
         if self.files.contains_key(&plain) || self.builtin.contains(&plain) {
@@ -162,7 +163,8 @@ impl ModuleTree {
     }
 }
 
-/// Appends the modules that `name` needs or wants, then `name`. Those without a file are built in or absent.
+/// Appends the hard and soft dependencies of `name`, and then `name` itself. Modules without a file
+/// are built in or absent, and are skipped.
 fn dependencies<'a>(
     all: &BTreeMap<&'a str, ModuleInfo>,
     name: &str,
@@ -178,7 +180,7 @@ fn dependencies<'a>(
     }
 }
 
-/// The names in a list with one module a line; `#` starts a comment.
+/// Parses a list with one module name per line. `#` starts a comment.
 pub fn parse_wanted(text: &str) -> Vec<String> {
     let lines = text.lines().map(|line| line.split('#').next().unwrap_or_default().trim());
     lines.filter(|line| !line.is_empty()).map(str::to_owned).collect()
@@ -197,13 +199,14 @@ fn collect(folder: &Path, files: &mut BTreeMap<String, PathBuf>) -> Result<()> {
     Ok(())
 }
 
-/// `virtio-rng.ko.xz` is the module `virtio_rng`.
+/// Returns the module name for a file, such as `virtio_rng` for `virtio-rng.ko.xz`.
 fn module_name(file: &Path) -> Option<String> {
     let (name, rest) = file.file_name()?.to_str()?.split_once(".ko")?;
     matches!(rest, "" | ".xz" | ".zst" | ".gz").then(|| name.replace('-', "_"))
 }
 
-/// The guest's agent loads plain modules; later kernels of Debian carry them compressed.
+/// Reads a module and decompresses it if needed. Newer Debian kernels ship compressed modules, but
+/// the guest agent loads only uncompressed modules.
 fn uncompressed(file: &Path) -> Result<Vec<u8>> {
     let program = match file.extension().and_then(|extension| extension.to_str()) {
         Some("xz") => "xz",
@@ -238,7 +241,7 @@ fn module_info(module: &[u8]) -> Option<ModuleInfo> {
     Some(about)
 }
 
-/// `pre: a b post: c` asks for a and b before.
+/// Parses the `pre:` list of a `softdep` value. For example, `pre: a b post: c` gives `a` and `b`.
 fn before(value: &str) -> Vec<String> {
     let words = value.split_whitespace().skip_while(|word| *word != "pre:").skip(1);
     words.take_while(|word| !word.ends_with(':')).map(str::to_owned).collect()
@@ -253,7 +256,7 @@ mod tests {
     use super::*;
     use crate::elf::tests::file_with_section;
 
-    /// A tree from lines `path: fields`.
+    /// Creates a module tree from pairs of a path and `.modinfo` fields.
     fn tree(files: &[(&str, &str)], builtin: &str) -> tempfile::TempDir {
         let folder = tempfile::tempdir().unwrap();
         for (path, fields) in files {
@@ -266,7 +269,7 @@ mod tests {
         folder
     }
 
-    /// The names of the order for `wanted`.
+    /// Returns the load order for `wanted` as space-separated names.
     fn check(files: &[(&str, &str)], builtin: &str, wanted: &str) -> Result<String> {
         let folder = tree(files, builtin);
         let order = ModuleTree::read(folder.path())?.load_order(&parse_wanted(wanted))?;

@@ -18,7 +18,7 @@ pub use assemble::assemble;
 
 use std::io::IsTerminal as _;
 
-/// A line about progress, set apart from the output of the programs that run in between.
+/// Prints a progress line to stderr, highlighted to stand out from the output of child processes.
 pub fn say(text: &str) {
     if std::io::stderr().is_terminal() {
         eprintln!("\x1b[1m== {text}\x1b[0m");

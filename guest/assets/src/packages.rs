@@ -19,7 +19,7 @@ use crate::cache::{self, Cache};
 use crate::process::{capture, command, find, succeed};
 use crate::say;
 
-/// Must be installed by itself and first, see [`Apt::ensure`].
+/// The QEMU program. Its package must be installed first and separately; see [`Apt::ensure`].
 pub const QEMU: &str = "qemu-system-x86_64";
 
 /// A program that must be on the search path.
@@ -48,11 +48,11 @@ impl Apt {
         Apt { may_install, lists_are_fresh: Cell::new(false) }
     }
 
-    /// Makes sure that every tool is on the search path.
+    /// Ensures that every tool is on the search path, installing packages if needed.
     ///
-    /// QEMU goes first and alone: where `qemu-utils` came from a newer archive than the one that
-    /// offers `qemu-system-x86`, asking for both at once is refused, while installing the latter may
-    /// take the former away. So what is missing is looked at again after each installation.
+    /// QEMU is installed first and separately. If `qemu-utils` came from a newer archive than
+    /// `qemu-system-x86`, apt refuses to install both at once, and installing `qemu-system-x86` may
+    /// remove `qemu-utils`. So the missing tools are determined again after each installation.
     pub fn ensure(&self, tools: &[Tool]) -> Result<()> {
         let missing = missing_of(tools);
         if missing.is_empty() {
@@ -84,8 +84,8 @@ impl Apt {
         Ok(())
     }
 
-    /// The newest version of a package that the cache has, else fetched from the archive and unpacked
-    /// there. `refresh` asks the archive even so.
+    /// Returns the newest cached version of a package. Downloads and unpacks it if none is cached
+    /// or `refresh` is set.
     pub fn unpacked(&self, cache: &Cache, package: &str, refresh: bool) -> Result<PathBuf> {
         let folder = Path::new("packages").join(package);
         match cache.newest(&folder).filter(|_| !refresh) {
@@ -94,7 +94,8 @@ impl Apt {
         }
     }
 
-    /// A program that is called and not installed: this machine's, else one unpacked into the cache.
+    /// Returns the path of a program without installing it: from the search path if it is there, or
+    /// else from `package` unpacked into the cache.
     pub fn borrow(&self, cache: &Cache, program: &str, package: &str) -> Result<PathBuf> {
         if let Some(there) = find(program) {
             return Ok(there);
@@ -105,18 +106,18 @@ impl Apt {
             .with_context(|| format!("package {package} does not contain {program}"))
     }
 
-    /// Docker's client. Newer releases of Debian have it in a package of its own.
+    /// Returns the path of the Docker client. Newer Debian releases ship it in a separate package.
     pub fn docker(&self, cache: &Cache) -> Result<PathBuf> {
         let package = if is_known("docker-cli") { "docker-cli" } else { "docker.io" };
         self.borrow(cache, "docker", package)
     }
 
-    /// Downloads a package and unpacks it below `folder`, under the name of its version.
+    /// Downloads a package and unpacks it under `folder`, in a directory named after its version.
     pub fn fetch(&self, cache: &Cache, folder: &Path, package: &str) -> Result<PathBuf> {
         self.fetch_with(cache, folder, package, &[])
     }
 
-    /// The same, with further packages unpacked into that directory.
+    /// Like [`Apt::fetch`], but also unpacks the packages in `more` into the same directory.
     pub fn fetch_with(
         &self,
         cache: &Cache,
@@ -144,7 +145,7 @@ impl Apt {
         outcome
     }
 
-    /// Runs `attempt` once more, after refreshing the package lists, if it fails.
+    /// Runs `attempt`. If it fails, refreshes the package lists and retries once.
     pub fn with_fresh_lists<T>(&self, attempt: impl Fn() -> Result<T>) -> Result<T> {
         if !lists_exist() {
             self.refresh_lists()?;
@@ -162,7 +163,8 @@ impl Apt {
                 fs::remove_dir_all(folder)?;
             }
             fs::create_dir_all(folder)?;
-            // As root, apt would hand the download to a user who may not write here, and warn.
+            // As root, apt would otherwise download as its sandbox user, which cannot write to this
+            // directory, and print a warning.
             let mut apt = command("apt-get");
             apt.args(["-q", "-o", "APT::Sandbox::User=root", "download", package]);
             succeed(apt.current_dir(folder).stdout(Stdio::from(std::io::stderr())))?;
@@ -190,8 +192,8 @@ impl Apt {
         .with_context(|| format!("cannot install {}", packages.join(" ")))
     }
 
-    /// Refreshes the package lists, at most once. Some archive of the machine may be out of order
-    /// without being one that we need, so a failure is only told.
+    /// Refreshes the package lists, at most once. A failure is only printed, because the failing
+    /// archive may be unrelated to the packages needed here.
     fn refresh_lists(&self) -> Result<()> {
         if self.lists_are_fresh.replace(true) {
             return Ok(());
@@ -209,14 +211,14 @@ impl Apt {
     }
 }
 
-/// The concrete package that a meta-package stands for: its dependency that starts with `prefix`.
+/// Resolves a metapackage to its dependency whose name starts with `prefix`.
 pub fn dependency_of(meta: &str, prefix: &str) -> Result<String> {
     let answer = capture(command("apt-cache").args(["depends", "--important", meta]))?;
     find_dependency(&answer, prefix)
         .with_context(|| format!("package {meta} is unknown or has no dependency named {prefix}…"))
 }
 
-/// Whether the package lists of this machine have the package.
+/// Returns whether the package is in the local package lists.
 pub fn is_known(package: &str) -> bool {
     let mut show = command("apt-cache");
     show.args(["show", package]).stdout(Stdio::null()).stderr(Stdio::null());
@@ -234,7 +236,7 @@ fn install_privilege() -> InstallPrivilege {
     if find("sudo").is_none() {
         return InstallPrivilege::Nobody;
     }
-    // With a terminal sudo may ask for the password, else it must not need one.
+    // On a terminal, sudo can prompt for a password. Otherwise it must work without a password.
     let silent = || command("sudo").args(["-n", "true"]).stderr(Stdio::null()).status();
     if std::io::stdin().is_terminal() || silent().is_ok_and(|status| status.success()) {
         InstallPrivilege::Sudo
@@ -243,7 +245,8 @@ fn install_privilege() -> InstallPrivilege {
     }
 }
 
-/// A command line run by `env` as root; the caller has made sure that this is allowed.
+/// Returns a command that runs `words` through `env` as root. The caller must have checked that
+/// this is allowed.
 fn privileged(words: &[&str]) -> Command {
     let mut run = if is_root() {
         command("env")
@@ -289,7 +292,8 @@ fn is_package(file: &Path) -> bool {
     file.extension().is_some_and(|extension| extension == "deb")
 }
 
-/// `name_version_arch.deb`, where apt writes a colon as `%3a`.
+/// Returns the validated `name_version_arch` stem of a `.deb` file. apt encodes a colon in the
+/// version as `%3a`.
 fn version_of(file: &Path) -> Result<String> {
     let name = file.file_stem().and_then(|stem| stem.to_str()).unwrap_or_default();
     match name.split('_').collect::<Vec<_>>()[..] {

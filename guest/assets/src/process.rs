@@ -9,10 +9,11 @@ use std::process::{Command, ExitStatus};
 
 use anyhow::{Context, Result, bail};
 
-/// Where Debian keeps `mkfs.ext4` and `ip`, which an ordinary user's search path lacks.
+/// The directories in which Debian keeps `mkfs.ext4` and `ip`. An ordinary user's `PATH` lacks
+/// them.
 const SYSTEM_FOLDERS: [&str; 3] = ["/usr/local/sbin", "/usr/sbin", "/sbin"];
 
-/// The search path of this process with the system's folders behind it.
+/// Returns this process's `PATH` with the system directories appended.
 pub fn search_path() -> OsString {
     let path = env::var_os("PATH").unwrap_or_default();
     let mut folders: Vec<PathBuf> = env::split_paths(&path).collect();
@@ -28,12 +29,12 @@ pub fn find(program: &str) -> Option<PathBuf> {
     env::split_paths(&search_path()).map(|folder| folder.join(program)).find(|file| runnable(file))
 }
 
-/// A command that finds programs where [`find`] finds them.
+/// Returns a command that uses the same search path as [`find`].
 pub fn command(program: impl AsRef<std::ffi::OsStr>) -> Command {
     let mut command = Command::new(program);
     command.env("PATH", search_path());
-    // Cargo told us these of our own package. Build scripts that watch them would run again, and all that stands
-    // on them be compiled again, each time that Cargo is called by hand in between.
+    // Remove the variables that Cargo set for this package. Build scripts that watch them would
+    // otherwise rerun, and their dependents recompile, whenever Cargo is also run by hand.
     for (name, _) in env::vars_os() {
         let text = name.to_string_lossy();
         if text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_") {
@@ -43,13 +44,13 @@ pub fn command(program: impl AsRef<std::ffi::OsStr>) -> Command {
     command
 }
 
-/// Runs a command whose output the user sees.
+/// Runs a command with inherited output, and returns an error if it fails.
 pub fn succeed(command: &mut Command) -> Result<()> {
     let status = command.status().with_context(|| format!("cannot run {}", line(command)))?;
     check(command, status)
 }
 
-/// Runs a command and returns what it wrote to standard output; its errors the user sees.
+/// Runs a command and returns its standard output. Standard error is inherited.
 pub fn capture(command: &mut Command) -> Result<String> {
     let output = command
         .stderr(std::process::Stdio::inherit())

@@ -14,7 +14,8 @@ use berth_scheduler::Fleet;
 pub const REGISTER: EndpointId = EndpointId::from_bytes([2; 16]);
 pub const REGISTER_NAME: &str = "register";
 
-/// What clients saw of it, in bytes; nothing stands for what the endpoint was made with.
+/// The history of the register. Values are byte counts, and `None` represents the endpoint's
+/// initial value.
 #[derive(Default)]
 pub struct Register {
     history: History<EndpointId, u64>,
@@ -22,18 +23,18 @@ pub struct Register {
 }
 
 impl Register {
-    /// A value that was never written.
+    /// Returns a value that was never written before.
     pub fn next(&mut self) -> u64 {
         self.written += 1;
         self.written
     }
 
-    /// `answered` is `None` where nobody heard what became of it.
+    /// Records a write. `answered` is `None` if its outcome is unknown.
     pub fn wrote(&mut self, value: u64, called: Micros, answered: Option<Micros>) {
         self.history.record(REGISTER, Span { called, answered }, RegisterAction::Write(value));
     }
 
-    /// What a read between these moments found in the fleet that it was served from.
+    /// Records a read that ran from `called` to `answered` and was served from `fleet`.
     pub fn seen(&mut self, fleet: &Fleet, called: Micros, answered: Micros) {
         let held = fleet.endpoint(REGISTER).map(|endpoint| endpoint.defaults.memory);
         let value = held.filter(|held| *held != EndpointDefaults::default().memory);
@@ -41,7 +42,7 @@ impl Register {
         self.history.record(REGISTER, span, RegisterAction::Read(value.map(|value| value.0)));
     }
 
-    /// Why what clients saw makes no sense in any order.
+    /// Returns the linearizability violation in the history, if any.
     pub fn trouble(&self) -> Option<String> {
         self.history.check().err().map(|fault| fault.to_string())
     }

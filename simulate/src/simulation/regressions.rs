@@ -21,21 +21,22 @@ fn the_overlap_of_a_fenced_run_is_recorded() {
     check(771_001_770);
 }
 
-/// A learner's number was given up and used again. It got a snapshot from its first time, and then believed a peer
-/// that had only seen its removal.
+/// A learner's ID was removed and reused. The learner received a snapshot from its first
+/// membership, and then trusted a peer that had only seen its removal.
 #[test]
 fn a_learner_that_is_added_again_stays() {
     check(795_573);
 }
 
-/// The target of a migration reboots after the decision and before it reports it.
+/// The target of a migration reboots after the decision and before reporting it.
 #[test]
 fn a_run_that_has_just_moved_restarts_after_a_reboot() {
     check(795_004);
 }
 
-/// The simulator emptied a founder's disk while a removed founder still ran on an empty one, and the two founded a
-/// new cell. That is a limit of the design, which docs/replicas.md states.
+/// The simulator wiped a founding replica's disk while a removed founder still ran on an empty
+/// disk, and the two bootstrapped a new cell. That is a limit of the design, which docs/replicas.md
+/// states.
 #[test]
 fn two_founders_are_never_empty_at_once() {
     check(618_288_896);

@@ -26,7 +26,7 @@ pub enum ClientRequest {
         alone: bool,
         hold_ms: u64,
     },
-    /// Sent once.
+    /// A write to the shared register. It is never retried.
     Write {
         value: u64,
     },
@@ -41,7 +41,7 @@ pub struct OwnedObjects {
 }
 
 impl OwnedObjects {
-    /// Something new. `None` if there is nothing to be done yet.
+    /// Returns a random new request, or `None` if the cell is not ready for requests yet.
     pub fn wish(
         &mut self,
         fleet: &Fleet,
@@ -89,7 +89,8 @@ impl OwnedObjects {
             _ => {
                 let id = ContainerId::random(dice.source());
                 let (alone, mounts) = (dice.permille(300), mounts(fleet, dice));
-                // It wants its volumes back, which others may have by then.
+                // With `--restart always`, the VM needs its volumes again on restart, when other
+                // VMs may have taken them.
                 let returns = !mounts.is_empty() && dice.permille(300);
                 let restart = if returns { RestartPolicy::Always } else { RestartPolicy::No };
                 let spec = fixture::spec(alone, mounts, restart);
@@ -100,9 +101,12 @@ impl OwnedObjects {
     }
 }
 
-/// Removes a volume that ran and that nobody has any more, or makes one if none waits for its first
-/// container VM. Else it removes a container VM of the client's own that alone has one which ran.
-/// Left to chance, hardly any disk would be deleted: volumes that ran are in use nearly always.
+/// Returns a command that cycles volumes through creation, use and deletion. It removes an unused
+/// volume that has a disk, or creates a volume if none is waiting for its first container VM.
+/// Otherwise it removes one of the client's VMs that is the only user of a volume with a disk.
+///
+/// Purely random requests would rarely delete a disk, because such volumes are almost always in
+/// use.
 fn renewal(fleet: &Fleet, own: &[ContainerId], dice: &mut SimRng) -> Option<CommandBody> {
     let unused = fleet.volumes_of(ENDPOINT).filter(|volume| is_unused(fleet, volume));
     let unused = unused.max_by_key(|volume| volume.state == VolumeState::Ready);
@@ -119,7 +123,7 @@ fn renewal(fleet: &Fleet, own: &[ContainerId], dice: &mut SimRng) -> Option<Comm
     }
 }
 
-/// One of these that alone has a volume which ran.
+/// Returns a VM from `own` that is the only user of a volume with a disk.
 fn last_user(fleet: &Fleet, own: &[ContainerId]) -> Option<ContainerId> {
     let ran = fleet.volumes_of(ENDPOINT).filter(|volume| volume.state == VolumeState::Ready);
     let mut alone = ran.filter_map(|volume| {
@@ -134,7 +138,8 @@ fn is_unused(fleet: &Fleet, volume: &Volume) -> bool {
     fleet.volume_users(volume.id).next().is_none()
 }
 
-/// Makes a volume, or does something to the one that has its name.
+/// Picks a volume name, and creates the volume if it does not exist. Otherwise removes or resizes
+/// it.
 fn of_volume(fleet: &Fleet, dice: &mut SimRng) -> CommandBody {
     let name = VOLUMES[dice.within(0..VOLUMES.len() as u64) as usize];
     match fleet.volume_named(ENDPOINT, name) {
@@ -142,14 +147,15 @@ fn of_volume(fleet: &Fleet, dice: &mut SimRng) -> CommandBody {
         Some(volume) if dice.permille(500) => {
             CommandBody::RemoveVolume { id: volume.id, keep: false }
         }
-        // Less than it has is refused.
+        // The fleet refuses a size below the current size.
         Some(volume) => {
             CommandBody::ResizeVolume { id: volume.id, size: Bytes::gib(dice.within(1..4)) }
         }
     }
 }
 
-/// Makes a network, or removes the one that has its name, or has a container VM come there or leave.
+/// Picks a network name, and creates the network if it does not exist. Otherwise connects or
+/// disconnects a container VM, or removes the network.
 fn of_network(fleet: &Fleet, one: Option<ContainerId>, dice: &mut SimRng) -> CommandBody {
     let place = dice.within(0..NETWORKS.len() as u64) as usize;
     let Some(network) = fleet.network_named(ENDPOINT, NETWORKS[place]) else {
@@ -165,7 +171,8 @@ fn of_network(fleet: &Fleet, one: Option<ContainerId>, dice: &mut SimRng) -> Com
     }
 }
 
-/// Some of the networks that there are, and perhaps a port; or the way out alone.
+/// Returns a random subset of the existing networks, possibly with a published port. If the subset
+/// is empty, returns egress-only networking.
 fn network(fleet: &Fleet, dice: &mut SimRng) -> NetworkMode {
     let networks = fleet.networks_of(ENDPOINT).filter(|_| dice.permille(600));
     let nics: Vec<Nic> = networks.map(|network| fixture::nic(network.id)).collect();
@@ -176,7 +183,7 @@ fn network(fleet: &Fleet, dice: &mut SimRng) -> NetworkMode {
     NetworkMode::Attached(Box::new(Attachments { nics, ports, ..Attachments::default() }))
 }
 
-/// Few of the volumes that there are, or none; rather those that nobody has.
+/// Returns mounts for a random subset of the existing volumes, preferring unused volumes.
 fn mounts(fleet: &Fleet, dice: &mut SimRng) -> Vec<VolumeMount> {
     let mount = |volume: &Volume| {
         let share = if is_unused(fleet, volume) { 500 } else { 100 };

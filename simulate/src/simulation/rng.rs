@@ -16,7 +16,7 @@ impl SimRng {
         self.0.random_range(range)
     }
 
-    /// True this often in a thousand.
+    /// Returns true with a probability of `permille` / 1000.
     pub fn permille(&mut self, permille: u32) -> bool {
         self.0.random_range(0..1000) < permille
     }
@@ -25,7 +25,7 @@ impl SimRng {
         (!from.is_empty()).then(|| &from[self.0.random_range(0..from.len())])
     }
 
-    /// For ids.
+    /// Returns the underlying generator, for generating IDs.
     pub fn source(&mut self) -> &mut StdRng {
         &mut self.0
     }

@@ -26,19 +26,20 @@ use berth_scheduler_core::planner::{PlanOutcome, Planner, Share};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Commands under way of one planner.
+/// Maximum number of uncommitted plans per planner.
 const OPEN_PLANS: usize = 4;
-/// How long a command of the scheduler's own may take.
+/// Timeout for the scheduler's own proposals.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Metrics that nobody reads, registered once a run.
+/// Metrics that the production code requires but the simulation never reads. Registered once per
+/// run.
 #[derive(Clone)]
 pub struct Metrics {
     pub raft: RaftMetrics,
     pub scheduler: SchedulerMetrics,
 }
 
-/// Who waits for a command.
+/// The component that waits for a command's result.
 enum Purpose {
     Plan { number: u64 },
     Desk { number: u64 },
@@ -48,16 +49,16 @@ enum Purpose {
     Operator,
 }
 
-/// What leaves the process.
+/// The messages that a scheduler turn produces.
 #[derive(Default)]
 pub struct Output {
-    /// To the node of a host, on the session with this number.
+    /// Messages to nodes, each with its host and session number.
     pub to_nodes: Vec<(HostId, u64, FromScheduler)>,
-    /// To clients, by the number that they gave.
+    /// Placement responses, each with the number of the requesting client.
     pub placed: Vec<(u64, Result<PlaceAnswer, PlaceFailure>)>,
 }
 
-/// A process that runs.
+/// A running scheduler process.
 pub struct Scheduler {
     pub id: u64,
     pub replica: Stepped<CheckedMachine>,
@@ -68,9 +69,10 @@ pub struct Scheduler {
     reign: Leadership,
     waiting: Vec<(PendingAnswer<Result<berth_raft::Applied, ProposeError>>, Purpose)>,
     bringing_time: bool,
-    /// When time is brought again at the earliest.
+    /// Earliest time for the next no-op command that advances the cell's time.
     next_stamp_ms: u64,
-    /// Each fleet is published at once, whatever the real clock says.
+    /// Keeps a watcher registered, so that each fleet is published immediately regardless of the
+    /// real clock.
     _watching: WatchGuard,
 }
 
@@ -112,7 +114,7 @@ impl Scheduler {
         self.reign.is_ours()
     }
 
-    /// One turn of the replica, then whatever follows from what it published.
+    /// Runs one turn of the replica, and then the components that react to the published state.
     pub fn turn(
         &mut self,
         clock: &Clock,
@@ -150,7 +152,8 @@ impl Scheduler {
                 self.propose(principal, body, Urgency::Urgent, Purpose::Silence { host }, dice);
             }
             let due = fleet.next_expiry().is_some_and(|until| self.sessions.is_due(until, ms));
-            // Once a tick: the cell's time stands still while its stamps are ahead of the clocks.
+            // At most once per tick, because the cell's time does not advance while its timestamps
+            // are ahead of the clocks.
             if due && !self.bringing_time && ms >= self.next_stamp_ms {
                 self.bringing_time = true;
                 self.next_stamp_ms = ms + TICK_MS;
@@ -169,7 +172,8 @@ impl Scheduler {
         Ok(output)
     }
 
-    /// An operator's command, sent once; whether it was taken shows in the fleet.
+    /// Proposes an operator's command once and ignores the response. The fleet shows whether it
+    /// took effect.
     pub fn operate(&mut self, body: CommandBody, dice: &mut SimRng) {
         self.propose(Principal::Local, body, Urgency::Need, Purpose::Operator, dice);
     }

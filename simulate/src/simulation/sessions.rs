@@ -1,6 +1,6 @@
-//! The leader's sessions with nodes: who is heard, what each was told, which reports wait for the
-//! log. The same steps as the shipped dispatcher and node sessions take, on the shipped `liveness`
-//! and `assignment`.
+//! The leader's sessions with nodes: host liveness, the assignment last sent to each node, and the
+//! reports that wait to be committed. It follows the same steps as the production dispatcher and
+//! node sessions, and uses the production `liveness` and `assignment` modules.
 
 use super::scheduler::Output;
 use berth_model::command::CommandBody;
@@ -12,9 +12,9 @@ use berth_scheduler_core::liveness::Liveness;
 use berth_wire::codec;
 use std::collections::{BTreeMap, VecDeque};
 
-/// Of the leader's count, in milliseconds.
+/// Interval of the leader's liveness tick, in milliseconds.
 pub const TICK_MS: u64 = 250;
-/// A host is silent after so many ticks.
+/// Number of ticks without a message after which a host is marked silent.
 const SILENT_TICKS: u64 = 20;
 pub const SILENT_AFTER_MS: u64 = SILENT_TICKS * TICK_MS;
 
@@ -26,7 +26,8 @@ struct Session {
     reporting: bool,
 }
 
-/// Host, session, the report that it takes to the log if any, and the command.
+/// A command to propose: the host, the session number, the last fact number if it carries a report,
+/// and the command.
 type ToLog = (HostId, u64, Option<u64>, CommandBody);
 
 pub struct Sessions {
@@ -36,7 +37,8 @@ pub struct Sessions {
     sessions: BTreeMap<HostId, Session>,
     commands: Vec<ToLog>,
     seen: u64,
-    /// The cell's time with the newest command of this reign, and when that was seen.
+    /// The cell's time at the newest command of this leadership, and the local time at which that
+    /// command was observed.
     stamped: Option<(Timestamp, u64)>,
     next_tick: u64,
 }
@@ -74,7 +76,7 @@ impl Sessions {
         (self.seen, self.stamped) = (fleet.index(), None);
     }
 
-    /// A node said something on the session with this number.
+    /// Handles a message from a node on session `number`.
     pub fn hear(
         &mut self,
         host: HostId,
@@ -160,11 +162,11 @@ impl Sessions {
         self.report(host);
     }
 
-    /// Sends what changed since what was sent last.
+    /// Sends the changes to a host's assignment since the last update.
     fn send_updates(&mut self, host: HostId, fleet: &Fleet, output: &mut Output) {
         let Some(session) = self.sessions.get_mut(&host).filter(|s| s.registered) else { return };
         if is_silent(fleet, host) {
-            // Its silence was recorded just before it was heard again: it registers anew.
+            // The host was marked silent just before this contact, so it must register again.
             self.sessions.remove(&host);
             return;
         }
@@ -191,7 +193,7 @@ impl Sessions {
         }
     }
 
-    /// Tells every node whose assignment may have changed.
+    /// Sends updates to every node whose assignment may have changed.
     pub fn refresh(&mut self, fleet: &Fleet, ms: u64, output: &mut Output) {
         if fleet.index() > self.seen {
             let changed: Vec<HostId> = fleet.hosts_changed_since(self.seen).collect();
@@ -200,7 +202,7 @@ impl Sessions {
         }
     }
 
-    /// Whether the cell's time is `until`, as far as its stamps tell.
+    /// Returns whether the cell's time has reached `until`, extrapolated from the last timestamp.
     pub fn is_due(&self, until: Timestamp, ms: u64) -> bool {
         self.stamped.is_none_or(|(time, at)| until.0 <= time.0.saturating_add(ms - at))
     }
@@ -209,7 +211,7 @@ impl Sessions {
         std::mem::take(&mut self.commands)
     }
 
-    /// A command of a session is in the log, or came to nothing and ends the session.
+    /// Handles the result of a session's command. A failed command ends the session.
     pub fn committed(
         &mut self,
         host: HostId,
@@ -237,12 +239,12 @@ impl Sessions {
         }
     }
 
-    /// Hosts that were silent for too long, by the leader's own count.
+    /// Advances the liveness tick, and returns the hosts that have timed out.
     pub fn tick(&mut self, ms: u64) -> Vec<HostId> {
         if ms < self.next_tick {
             return Vec::new();
         }
-        // Ticks that were missed are not made up for.
+        // Missed ticks are skipped, not replayed.
         self.next_tick = ms + TICK_MS;
         let silent = self.liveness.tick();
         silent.iter().for_each(|host| drop(self.sessions.remove(host)));

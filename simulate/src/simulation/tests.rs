@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 pub(super) const STEPS: u64 = 10_000;
-/// A bug that this many runs do not find counts as not found.
+/// Maximum number of seeds tried before an injected bug counts as missed.
 const SEEDS_MAX: u64 = 1_000;
 /// Bugs that take minutes to find, each with the seed that last found it, which is tried first. If
 /// a change to the simulation invalidates a seed, the search prints its replacement.
@@ -37,7 +37,7 @@ impl std::io::Write for Paper {
     }
 }
 
-/// One simulation run with its trace.
+/// Runs one simulation, and returns its report and trace.
 fn told(seed: u64) -> (SimulationReport, String) {
     let paper = Paper::default();
     let report = run_group(Options { seed, steps: STEPS }, Trace::to(paper.clone())).unwrap();
@@ -46,7 +46,7 @@ fn told(seed: u64) -> (SimulationReport, String) {
 
 #[test]
 fn one_seed_is_one_run_to_the_last_byte() {
-    // The log of one is in memory, of the other on raft-engine.
+    // Seed 7 keeps the Raft log in memory, and seed 8 uses raft-engine.
     for seed in [7, 8] {
         let (first, second) = (told(seed), told(seed));
         assert!(first.1.lines().count() > 1000);
@@ -85,7 +85,7 @@ fn most_cells_begin_as_this_build_founds_them() {
         let first = &fixture::commands(*seed)[0];
         matches!(first, CommandBody::FoundCell { level, .. } if *level == FeatureLevel::NEWEST)
     };
-    // Those with their log on raft-engine, and the others.
+    // Check both log backends: even seeds use raft-engine, and odd seeds use memory.
     for first in [0, 1] {
         assert_eq!((first..80).step_by(2).filter(founded).count(), 30);
     }
@@ -93,7 +93,7 @@ fn most_cells_begin_as_this_build_founds_them() {
 
 #[test]
 fn a_cell_is_set_up_after_a_storm_that_was_too_short_for_it() {
-    // Founded as the first release did it, and as this build does.
+    // Seed 1 bootstraps as the first release did, and seed 2 as this build does.
     for seed in [1, 2] {
         let report = run(Options { seed, steps: 100 }, Trace::default()).unwrap();
         assert_eq!(report.verdict, SimulationVerdict::Pass, "{report:?}");
@@ -116,8 +116,9 @@ fn a_panic_is_a_run_that_failed() {
     assert_eq!(report.reason.as_deref(), Some("panicked: a rock takes no ink"));
 }
 
-/// The seeds are fixed, so that results depend only on the code. `BERTH_LONG=1` uses different
-/// seeds each time, to find new bugs. `BERTH_SEED` repeats one.
+/// Returns the first seed. It is fixed by default, so that results depend only on the code.
+/// `BERTH_LONG=1` uses different seeds each time, to find new bugs. `BERTH_SEED` repeats a given
+/// seed.
 pub(super) fn first_seed(long: bool) -> u64 {
     match std::env::var("BERTH_SEED") {
         Ok(seed) => seed.parse().expect("BERTH_SEED is a number"),
@@ -126,7 +127,7 @@ pub(super) fn first_seed(long: bool) -> u64 {
     }
 }
 
-/// 128 seeds, or with `BERTH_LONG=1` as many as fit into 18 minutes on all cores.
+/// Runs 128 seeds, or with `BERTH_LONG=1` as many as fit into 18 minutes on all cores.
 #[test]
 fn cells_come_through_every_seed() {
     let long = std::env::var_os("BERTH_LONG").is_some();
@@ -179,7 +180,8 @@ fn every_planted_bug_is_found() {
     assert_eq!(missed, []);
 }
 
-/// Figures belong into the output of tests that pass, too.
+/// Writes directly to stderr, bypassing output capture, so that passing tests show their figures
+/// too.
 pub(super) fn tell(line: &str) {
     use std::io::Write as _;
     writeln!(std::io::stderr(), "{line}").unwrap();

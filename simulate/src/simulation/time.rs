@@ -1,34 +1,34 @@
-//! Virtual time, and clocks that go wrong.
+//! Virtual time, and inaccurate clocks.
 //!
-//! All that happens stands on one line of microseconds. Each process has a clock of its own on it,
-//! which may run fast or slow, and whose wall time may jump.
+//! All events are ordered on one timeline in microseconds. Each process has its own clock, which
+//! may run fast or slow, and whose wall time may jump.
 
 use berth_raft::Moment;
 use std::time::{Duration, Instant};
 
-/// Microseconds since the run began.
+/// Microseconds since the start of the run.
 pub type Micros = u64;
 
 pub const MILLISECOND: Micros = 1_000;
 pub const SECOND: Micros = 1_000_000;
 
-/// A clock that is off by less is as right as clocks are.
+/// Maximum offset at which a clock still counts as correct.
 pub const CLOCK_NEAR_MS: u64 = 20_000;
 pub const HOUR_MS: i64 = 3_600_000;
 
-/// Wall time at the beginning, in milliseconds since 1970.
+/// Wall time at the start of a run, in milliseconds since 1970.
 const EPOCH_MS: u64 = 1_800_000_000_000;
 
-/// What one process takes for the time.
+/// The clock of one process.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
-    /// Any instant: only differences to it are ever looked at.
+    /// An arbitrary base instant. Only differences from it are used.
     origin: Instant,
-    /// Its seconds in a thousand true ones.
+    /// Rate of the clock, in thousandths of the true rate.
     rate: u64,
-    /// What its wall time is off by, in milliseconds.
+    /// Offset of the wall time, in milliseconds.
     off_ms: i64,
-    /// When it was far off for the last time.
+    /// The last time at which the clock had a large offset.
     far_until: Option<Micros>,
 }
 
@@ -51,24 +51,24 @@ impl Clock {
         self.off_ms = off_ms;
     }
 
-    /// The same, if it is far off.
+    /// Resets the offset to zero if it is large.
     pub fn set_right(&mut self, now: Micros) {
         if !self.is_near() {
             self.set(0, now);
         }
     }
 
-    /// Whether it is right, and nobody remembers that it was not.
+    /// Returns whether the clock is correct and has been for the last 20 seconds.
     pub fn is_trusted(&self, now: Micros) -> bool {
         self.is_near() && self.far_until.is_none_or(|until| now > until + 20 * SECOND)
     }
 
-    /// Whether its wall time is about right.
+    /// Returns whether the wall time is within [`CLOCK_NEAR_MS`] of the true time.
     pub fn is_near(&self) -> bool {
         self.off_ms.unsigned_abs() <= CLOCK_NEAR_MS
     }
 
-    /// The first moment of true time at which it shows `instant` or later.
+    /// Returns the earliest true time at which this clock shows `instant` or later.
     pub fn when(&self, instant: Instant) -> Micros {
         let own = instant.saturating_duration_since(self.origin).as_micros();
         u64::try_from(own).unwrap_or(u64::MAX / 1000).saturating_mul(1000).div_ceil(self.rate)

@@ -3,7 +3,7 @@
 use super::time::Micros;
 use std::io::Write;
 
-/// Writes nothing unless it was given somewhere to write to.
+/// A trace sink. The default value discards all lines.
 #[derive(Default)]
 pub struct Trace(Option<Box<dyn Write>>);
 
@@ -15,7 +15,7 @@ impl Trace {
     pub fn line(&mut self, now: Micros, text: impl FnOnce() -> String) {
         if let Some(writer) = &mut self.0 {
             let (seconds, micros) = (now / 1_000_000, now % 1_000_000);
-            // A trace that cannot be written is shorter; the run is the same.
+            // Ignore write errors: they shorten the trace but must not affect the run.
             let _ = writeln!(writer, "{seconds:4}.{micros:06} {}", text());
         }
     }

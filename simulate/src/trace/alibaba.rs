@@ -1,11 +1,11 @@
-//! Pods that ask for GPUs, and machines that have them.
+//! The Alibaba trace: pods that request GPUs, and machines that have GPUs.
 //!
 //! Columns: nodes `sn, cpu_milli, memory_mib, gpu, model`, pods `name, cpu_milli, memory_mib,
 //! num_gpu`, as in the lists `openb_node_list_*` and `openb_pod_list_*` of the Alibaba GPU cluster
-//! trace of 2023. Others may stand beside them and are not read.
+//! trace of 2023. Other columns are ignored.
 //!
-//! Reading: GPUs are countable things of a host by the name of [`GPU`]; a share of one counts as a
-//! whole. The model is a label of the host.
+//! Interpretation: GPUs are a countable host resource named [`GPU`], and a fraction of a GPU counts
+//! as a whole GPU. The GPU model is a host label.
 
 use super::TraceError;
 use super::azure::demand;
@@ -21,7 +21,7 @@ const MODEL: &str = "gpu-model";
 #[derive(Clone, Debug)]
 pub struct Alibaba {
     pub nodes: Vec<Node>,
-    /// In the order of the file.
+    /// The pods in file order.
     pub pods: Vec<Pod>,
 }
 
@@ -30,7 +30,7 @@ pub struct Node {
     pub name: String,
     pub size: Resources,
     pub gpus: u32,
-    /// Empty without GPUs.
+    /// The GPU model. Empty if the node has no GPUs.
     pub model: String,
 }
 
@@ -42,7 +42,7 @@ pub struct Pod {
 
 const NODES: [&str; 5] = ["sn", "cpu_milli", "memory_mib", "gpu", "model"];
 const PODS: [&str; 3] = ["cpu_milli", "memory_mib", "num_gpu"];
-/// 1 PiB; more is a slip of the pen.
+/// Maximum plausible memory size, 1 PiB. A larger value is treated as a typo.
 const MEMORY_MIB_MAX: u64 = 1 << 30;
 
 impl Alibaba {

@@ -1,10 +1,10 @@
-//! VM requests of one region of a public cloud, with when they came and how long they lived.
+//! The Azure trace: the VM requests of one public cloud region, with arrival times and lifetimes.
 //!
-//! Columns: `arrive_s, batch, vcpu, mem_gib, life_lo_s, life_hi_s, censored`. A batch is one
-//! tenant's simultaneous request. The life is a bin of seconds; what was censored was still alive
-//! when the observation ended.
+//! Columns: `arrive_s, batch, vcpu, mem_gib, life_lo_s, life_hi_s, censored`. A batch is a set of
+//! simultaneous requests from one tenant. The lifetime is given as a range of seconds. A censored
+//! VM was still alive when the observation ended.
 //!
-//! Reading: a VM lives for the middle of its bin, one that was censored for ever.
+//! Interpretation: a VM's lifetime is the middle of its range. A censored VM never ends.
 
 use super::TraceError;
 use super::columns::{Row, Table};
@@ -15,7 +15,7 @@ use std::path::Path;
 
 #[derive(Clone, Debug)]
 pub struct Azure {
-    /// In the order of arrival.
+    /// The requests in arrival order.
     pub requests: Vec<Request>,
 }
 
@@ -24,11 +24,11 @@ pub struct Request {
     pub arrives: u64,
     pub batch: u64,
     pub size: Resources,
-    /// Seconds; `None` for ever.
+    /// Lifetime in seconds. `None` if the VM never ends.
     pub lives: Option<u64>,
 }
 
-/// What happens in a trace, in order. Positions are those of the requests.
+/// An arrival or a departure, with the index of its request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event {
     Leaves(usize),
@@ -45,8 +45,8 @@ impl Azure {
         Ok(Azure { requests })
     }
 
-    /// Arrivals and departures by time. At one instant, what ends leaves before anything comes;
-    /// what lives for no time leaves before the next one comes.
+    /// Returns the arrivals and departures in time order. At equal times, departures precede
+    /// arrivals. A VM with a lifetime of zero departs before the next arrival.
     pub fn events(&self) -> Vec<Event> {
         let mut events = Vec::with_capacity(self.requests.len() * 2);
         let mut ends = BinaryHeap::new();
@@ -62,12 +62,12 @@ impl Azure {
                 ends.push(Reverse((request.arrives.saturating_add(lives), position)));
             }
         }
-        // What leaves after the last arrival changes nothing that anyone asks about.
+        // Departures after the last arrival are omitted, because they affect no placement.
         events
     }
 
-    /// Those of the first `count` requests that are alive once all of these have come, in the
-    /// order of arrival.
+    /// Returns the requests among the first `count` that are still alive at the last of these
+    /// arrivals, in arrival order.
     pub fn alive_after(&self, count: usize) -> Vec<Request> {
         let first = &self.requests[..count.min(self.requests.len())];
         let Some(last) = first.last() else { return Vec::new() };
@@ -100,7 +100,7 @@ impl Request {
     }
 }
 
-/// A whole machine of this size: no class is chosen for it.
+/// Returns the demand of a VM of exactly this size, without rounding up to a memory class.
 pub fn demand(size: Resources) -> Demand {
     let memory = Bytes(size.memory.0.max(1));
     Demand { cpu: size.cpu, memory, machine_memory: Some(memory), ..Demand::default() }

@@ -1,9 +1,9 @@
-//! Rows of a csv file by the names of their columns.
+//! Reads the rows of a CSV file by column name.
 //!
-//! Guarantees: gzip and UTF-16 are told by their first bytes, not by the file's name. The header is the first line
-//! that has all wanted columns, with commas, semicolons or tabs between them; lines above it and empty rows are
-//! skipped. Every value that cannot be read is an error with file, line and column. Does not: keep a UTF-8 file in
-//! memory.
+//! Guarantees: gzip and UTF-16 are detected from the first bytes, not from the file name. The
+//! header is the first line that has all required columns, separated by commas, semicolons or tabs.
+//! Lines above the header and empty rows are skipped. Every invalid value is an error with file,
+//! line and column. Does not: load a whole UTF-8 file into memory.
 
 use super::TraceError;
 use berth_model::Bytes;
@@ -15,9 +15,10 @@ use std::path::{Path, PathBuf};
 
 const GZIP: [u8; 2] = [0x1f, 0x8b];
 const DELIMITERS: [u8; 3] = *b",;\t";
-/// The header must be within so many bytes of the start.
+/// The header must be within this many bytes of the start of the file.
 const HEAD_BYTES: u64 = 64 << 10;
-/// More than any machine has; below what a float holds exactly in bytes.
+/// Maximum amount in GiB. It exceeds any real machine, and its byte count is still exact in an
+/// `f64`.
 const GIB_MAX: f64 = 1e6;
 
 pub struct Table {
@@ -28,7 +29,7 @@ pub struct Table {
 
 struct Header {
     delimiter: u8,
-    /// Its number among the file's rows, from 0.
+    /// Zero-based index of the header among the file's rows.
     row: usize,
     width: usize,
     columns: Vec<Column>,
@@ -40,7 +41,7 @@ struct Column {
     position: usize,
 }
 
-/// One row; values are asked for by the position of their column's name in [`Table::open`].
+/// One row. A column is addressed by the index of its name in the list passed to [`Table::open`].
 pub struct Row<'a> {
     path: &'a Path,
     header: &'a Header,
@@ -49,7 +50,7 @@ pub struct Row<'a> {
 }
 
 impl Table {
-    /// `names`: the columns that are wanted, each of which must be there.
+    /// Opens a file and finds its header. `names` lists the required columns.
     pub fn open(path: &Path, names: &[&'static str]) -> Result<Table, TraceError> {
         let unreadable = |source| TraceError::Open { path: path.to_owned(), source };
         let mut file = File::open(path).and_then(unpacked).map_err(unreadable)?;
@@ -60,7 +61,7 @@ impl Table {
         Ok(Table { path: path.to_owned(), reader: reader(header.delimiter, whole), header })
     }
 
-    /// What `read` makes of each row, of which there must be one.
+    /// Maps every row with `read`. A file without rows is an error.
     pub fn rows<T>(
         self,
         mut read: impl FnMut(Row<'_>) -> Result<T, TraceError>,
@@ -69,7 +70,7 @@ impl Table {
         let mut rows = Vec::new();
         for (number, record) in (1..).zip(reader.into_byte_records()).skip(header.row + 1) {
             let record = record.map_err(|error| csv_error(&path, &error))?;
-            // The reader counts too few lines where they end with CR or CRLF.
+            // The CSV reader undercounts lines that end with CR or CRLF.
             let line = record.position().map_or(0, csv::Position::line).max(number);
             let width = width(&record);
             if width == 0 {
@@ -100,12 +101,13 @@ fn reader<R: Read>(delimiter: u8, input: R) -> Reader<R> {
         .from_reader(input)
 }
 
-/// Without the empty fields at its end.
+/// Returns the number of fields, excluding trailing empty fields.
 fn width(record: &ByteRecord) -> usize {
     record.len() - record.iter().rev().take_while(|field| field.is_empty()).count()
 }
 
-/// Names match whatever their case, and with spaces for underscores. The error is about the closest row.
+/// Finds the header row. Names match case-insensitively, and spaces or hyphens match underscores.
+/// If no row matches, the error describes the closest row.
 fn find_header(path: &Path, head: &[u8], names: &[&'static str]) -> Result<Header, TraceError> {
     let plain = |name: &str| name.to_lowercase().replace([' ', '-'], "_");
     let mut closest: Option<(usize, &str, String)> = None;
@@ -136,15 +138,15 @@ fn find_header(path: &Path, head: &[u8], names: &[&'static str]) -> Result<Heade
 
 impl Row<'_> {
     pub fn text(&self, column: usize) -> &str {
-        // Rows that are shorter than the header were refused.
+        // Rows that are shorter than the header were already rejected.
         let at = self.header.columns.get(column);
         at.and_then(|at| self.record.get(at.position)).unwrap_or_default()
     }
 
-    /// A whole number, also as a spreadsheet writes it: `12.0`, `1.2E+3`.
+    /// Parses a whole number, including spreadsheet forms such as `12.0` and `1.2E+3`.
     pub fn number<T: TryFrom<u64>>(&self, column: usize) -> Result<T, TraceError> {
         let is_whole = |number: &f64| number.fract() == 0.0 && (0.0..1e15).contains(number);
-        // `12.000` may be twelve thousand.
+        // Reject `12.000`, which may mean twelve thousand.
         let is_grouped = self.text(column).ends_with(".000");
         let decimal = || self.decimal(column).filter(|it| is_whole(it) && !is_grouped);
         let whole =
@@ -155,7 +157,8 @@ impl Row<'_> {
         })
     }
 
-    /// A comma is a decimal point where it does not separate fields, unless three digits follow it.
+    /// Parses a decimal number. A comma counts as a decimal point, unless it is the field delimiter
+    /// or exactly three digits follow it.
     fn decimal(&self, column: usize) -> Option<f64> {
         match self.text(column).split_once(',') {
             None => self.text(column).parse().ok(),
@@ -164,19 +167,19 @@ impl Row<'_> {
         }
     }
 
-    /// GiB, which may have decimals.
+    /// Parses an amount of GiB, which may have decimals.
     pub fn gib(&self, column: usize) -> Result<Bytes, TraceError> {
         let amount = self.decimal(column).filter(|amount| (0.0..=GIB_MAX).contains(amount));
         let amount = amount.ok_or_else(|| self.not(column, "an amount of GiB up to a million"))?;
         Ok(Bytes((amount * (1_u64 << 30) as f64).round() as u64))
     }
 
-    /// A whole number that may be missing.
+    /// Parses an optional whole number.
     pub fn label(&self, column: usize) -> Result<Option<u64>, TraceError> {
         (!self.text(column).is_empty()).then(|| self.number(column)).transpose()
     }
 
-    /// The error that says what the value should have been.
+    /// Returns an error stating that the column's value is not `wanted`.
     pub fn not(&self, column: usize, wanted: &'static str) -> TraceError {
         TraceError::Value {
             path: self.path.to_owned(),

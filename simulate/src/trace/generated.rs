@@ -17,14 +17,15 @@ const REQUESTS: usize = 200;
 const HOSTS: u32 = 60;
 const HOSTS_PER_RACK: u32 = 4;
 
-/// The files exist until this is dropped.
+/// A generated trace. Its files are deleted when this value is dropped.
 pub struct Generated<T> {
     pub source: Source,
     pub records: T,
     _directory: TempDir,
 }
 
-/// Batches of equal VMs of up to 16 vCPUs and 96 GiB. About a third of the batches never leave.
+/// Generates batches of identical VMs of up to 16 vCPUs and 96 GiB. About a third of the batches
+/// never end.
 pub fn azure(seed: u64) -> Generated<Azure> {
     const CPUS: [u64; 8] = [1, 1, 1, 2, 2, 4, 8, 16];
     const MIB_PER_CPU: [u64; 4] = [512, 1536, 3072, 6144];
@@ -55,8 +56,8 @@ pub fn azure(seed: u64) -> Generated<Azure> {
     Generated { source, records: Azure { requests }, _directory: directory }
 }
 
-/// Hosts with unequal NUMA nodes, and requests of both NUMA widths under every kind of rule. An
-/// affinity group asks for more than a rack holds, so some requests must be refused.
+/// Generates hosts with unequal NUMA nodes, and requests of both NUMA widths under every kind of
+/// rule. An affinity group needs more than a rack holds, so some requests must be refused.
 pub fn huawei(seed: u64) -> Generated<Huawei> {
     let mut random = StdRng::seed_from_u64(seed);
     let mut host_lines = vec!["pm_id,CPU1,RAM1,CPU2,RAM2".into()];

@@ -1,12 +1,14 @@
-//! VM requests with NUMA widths and placement rules, hosts with two NUMA nodes, and racks.
+//! The Huawei trace: VM requests with NUMA widths and placement rules, hosts with two NUMA nodes,
+//! and racks.
 //!
 //! Columns: hosts `pm_id, CPU1, RAM1, CPU2, RAM2` (free cores and GiB of each NUMA node), racks
 //! `host_id, rack_id`, requests `flavor_vcpus, flavor_ram, numa, strategy, group, domain`.
 //!
-//! Reading: host `i` stands in the rack of `host-i`. A NUMA width of 1 is within one node, 2 is
-//! half on each of two. `affinity` keeps a group in one rack, for groups are larger than any host;
-//! `anti-affinity` keeps any two of a group off one host; `fault_domain` keeps members of one
-//! group that name different domains in different racks.
+//! Interpretation: host `i` is in the rack listed for `host-i`. A NUMA width of 1 places a VM on
+//! one NUMA node, and 2 splits it evenly over both. `affinity` keeps a group in one rack, because
+//! groups are larger than any host. `anti-affinity` keeps the members of a group on different
+//! hosts. `fault_domain` keeps members of a group in different racks if they name different
+//! domains.
 
 use super::TraceError;
 use super::azure::demand;
@@ -17,13 +19,13 @@ use berth_model::{Bytes, Demand, HostFacts, MilliCpus, Resources, Supply};
 use std::collections::BTreeMap;
 use std::path::Path;
 
-/// The level of fault domains that racks are.
+/// The name of the fault domain level for racks.
 pub const RACK: &str = "rack";
 
 #[derive(Clone, Debug)]
 pub struct Huawei {
     pub hosts: Vec<Host>,
-    /// In the order of the file.
+    /// The requests in file order.
     pub requests: Vec<Request>,
 }
 
@@ -37,7 +39,7 @@ pub struct Host {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Request {
     pub size: Resources,
-    /// 1 or 2.
+    /// Number of NUMA nodes that the VM spans: 1 or 2.
     pub numa: u8,
     pub rule: Option<Grouped>,
 }

@@ -27,7 +27,7 @@ use huawei::Huawei;
 use std::path::PathBuf;
 use std::str::FromStr;
 
-/// Where a trace lies, as `--trace` names it.
+/// The files of a trace, as given by `--trace`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Source {
     Azure(PathBuf),
@@ -43,7 +43,7 @@ pub enum Trace {
     Alibaba(Alibaba),
 }
 
-/// Why there is no trace.
+/// An error in naming or reading a trace.
 #[derive(Debug, thiserror::Error)]
 pub enum TraceError {
     #[error(
@@ -112,7 +112,7 @@ impl Trace {
         }
     }
 
-    /// What its requests ask for, in the order of the file; rules are not in it.
+    /// Returns the demands of the trace's requests in file order, without their rules.
     pub fn demands(&self) -> Vec<Demand> {
         match self {
             Trace::Azure(azure) => azure.requests.iter().map(azure::Request::demand).collect(),
@@ -121,7 +121,7 @@ impl Trace {
         }
     }
 
-    /// Its hosts, in the order of the file; none where it has none.
+    /// Returns the trace's hosts in file order. The list is empty if the trace defines no hosts.
     pub fn hosts(&self) -> Vec<HostFacts> {
         match self {
             Trace::Azure(_) => Vec::new(),

@@ -8,29 +8,30 @@ use berth_node_base::clock::Millis;
 use berth_scheduler::Fleet;
 use std::ops::Range;
 
-/// So long the cell is left alone, to start what it has.
+/// Initial period without faults, in which the cell starts its VMs.
 const GRACE_MS: Millis = 8_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// It has no power, and boots afterwards.
+    /// The host loses power, and boots when the fault ends.
     Death,
-    /// It reaches no other host and no scheduler; datastores have a network of their own.
+    /// The host reaches no other host and no scheduler. Datastores stay reachable, because they use
+    /// a separate network.
     Cut,
-    /// It reaches hosts, and no leader.
+    /// The host reaches other hosts but not the leader.
     Partition,
     NodeDown,
-    /// Node and keeper are killed, and machines go on until the watchdog resets the host.
+    /// The node and the keeper are killed. VMs keep running until the watchdog resets the host.
     KeeperDown,
-    /// Nothing on it runs, and its clock goes on.
+    /// Nothing executes on the host, but its clock keeps running.
     Stall,
-    /// Calls to this datastore fail, or hang.
+    /// The host's I/O to this datastore fails or hangs.
     Store {
         datastore: usize,
         hangs: bool,
     },
     LeaderLost,
-    /// It leads, and no node reaches it.
+    /// The leader stays in office, but no node can reach it.
     LeaderBlocked,
     LeaderStalled,
 }
@@ -38,7 +39,7 @@ pub enum Fault {
 #[derive(Default)]
 pub struct Faults {
     pub count: u64,
-    /// Those of the leader have no host.
+    /// The active faults, each with its host and end time. Leader faults have no host.
     active: Vec<(Option<HostId>, Fault, Millis)>,
 }
 
@@ -68,10 +69,11 @@ impl Faults {
         }
     }
 
-    /// Ends those whose time is over, and may begin others.
+    /// Ends expired faults, and randomly injects new faults.
     pub fn strike(&mut self, hosts: &[Host], fleet: &Fleet, around: &mut OutageContext) {
         self.active.retain(|(host, fault, until)| {
-            // A host that was switched off on purpose takes its time in the calm too.
+            // Power-off faults run their full time in the calm phase too, because the host may have
+            // been switched off on purpose.
             let lasts = around.now < *until && (!around.is_calm || *fault == Fault::Death);
             if !lasts {
                 around.note("over", || format!("{fault:?} {host:?}"));
@@ -123,7 +125,8 @@ impl Faults {
                 }
             }
             5 => {
-                // Nobody can read the leases of one that is cut off meanwhile.
+                // Isolate one host while datastore faults keep every witness from reading its
+                // leases.
                 let hangs = around.dice.permille(500);
                 self.begin(Some(hosts[first].body.id), Fault::Cut, 20_000..40_000, around);
                 for host in from_first.take(hosts.len()) {
@@ -133,13 +136,15 @@ impl Faults {
                     }
                 }
             }
-            // It is back before its lease ends, and often before it is called silent.
+            // A fast reboot: the host is back before its lease expires, and often before it is
+            // marked silent.
             6 | 7 => self.begin(Some(hosts[first].body.id), Fault::Death, 500..9_000, around),
             _ => self.inject_on_host(hosts[first].body.id, around),
         }
     }
 
-    /// A third are over about when timers run out, or before.
+    /// Injects a random fault on a host. About a third of these faults end before or around the
+    /// time that the HA timers expire.
     fn inject_on_host(&mut self, host: HostId, around: &mut OutageContext) {
         let ms = around.dice.within(1_000..48_000);
         let mounts = around.layout.mounts(host);

@@ -29,10 +29,10 @@ use std::ops::Range;
 const RACK: &str = "rack";
 /// The label that rules select by.
 const KIND: &str = "kind";
-/// Of those that take turns at one volume.
+/// Label of the container VMs that compete for the same volume.
 pub const SHARES: &str = "shares";
 
-/// Labels of each container VM, and which volume it writes.
+/// The labels of each container VM, and the number of the volume that it writes.
 const KINDS: [(&str, Option<u8>); 15] = [
     ("kind=apart", Some(0)),
     ("kind=apart berth.ha=exactly-one berth.ha.isolation=leave", None),
@@ -52,7 +52,8 @@ const KINDS: [(&str, Option<u8>); 15] = [
 ];
 /// The numbers of the first tenant's container VMs.
 pub const VMS: Range<usize> = 0..12;
-/// These exist only in a cell with several clusters.
+/// The numbers of the second tenant's container VMs, which exist only in a cell with several
+/// clusters.
 pub const SECOND_TENANTS_VMS: Range<usize> = VMS.end..KINDS.len();
 
 pub fn host(number: u32, layout: &Layout) -> HostFacts {
@@ -89,7 +90,8 @@ pub fn tenants(layout: &Layout) -> impl Iterator<Item = (EndpointId, &'static st
     [(ENDPOINT, ENDPOINT_NAME)].into_iter().chain(second)
 }
 
-/// Each tenant's image and the first tenant's volume stores, once hosts have shown the datastores.
+/// Returns the requests that create each tenant's image and the first tenant's volume stores. Hosts
+/// must have reported the datastores first.
 pub fn images_and_stores(layout: &Layout) -> Vec<Request> {
     let mut requests = Vec::new();
     for (datastore, label) in stores(layout) {
@@ -120,7 +122,7 @@ pub fn volumes(layout: &Layout) -> impl Iterator<Item = CommandBody> + use<> {
     })
 }
 
-/// Short timers, so that they expire within a run.
+/// Returns a random availability policy with short timers, so that they expire within a run.
 pub fn policy(dice: &mut SimRng) -> AvailabilityPolicy {
     let mut policy = AvailabilityPolicy::DEFAULT;
     policy.lease_seconds = [5, 10, 10, 15][dice.within(0..4) as usize];
@@ -135,12 +137,12 @@ pub fn policy(dice: &mut SimRng) -> AvailabilityPolicy {
     let balancing = &mut policy.balancing;
     (balancing.mode, balancing.goal) =
         (BalancingMode::Automatic, goals[dice.within(0..3) as usize]);
-    // Only its own sense ends it, and no budget.
+    // Use a generous move budget, so that balancing stops only when it converges.
     (balancing.threshold, balancing.hold_seconds, balancing.moves_per_hour) = (5, 5, 60);
     policy
 }
 
-/// Those that hold from the beginning.
+/// Returns the rules that exist from the start.
 pub fn rules() -> [NewRule; 5] {
     let among = |numbers: &[u32]| {
         let names = numbers.iter().map(|number| format!("host-{number}")).collect();
@@ -156,7 +158,8 @@ pub fn rules() -> [NewRule; 5] {
     ]
 }
 
-/// One that comes and goes, and is broken when it comes.
+/// Returns the rule that operators add and remove during a run. Existing placements may already
+/// violate it.
 pub fn late_rule() -> NewRule {
     let mut new =
         rule(6, "few", Strength::Required, RuleKind::AtMost { scope: Scope::Host, count: 3 });
@@ -168,7 +171,8 @@ pub fn name(number: usize) -> String {
     format!("vm-{number}")
 }
 
-/// Some have no restart policy: only the loss of their host brings them back.
+/// Returns the container VM with this number. Some VMs have no restart policy, so only the loss of
+/// their host restarts them.
 pub fn container(id: ContainerId, number: usize) -> NewContainer {
     let (labels, volume) = KINDS[number];
     let mounts = volume.map(|number| VolumeMount {

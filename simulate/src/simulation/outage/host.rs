@@ -1,4 +1,5 @@
-//! A simulated host: its machines, the shipped keeper with a watchdog, and a node that may be there or not.
+//! A simulated host: its VMs, the production keeper with a watchdog, and a node process that may be
+//! down.
 
 use super::super::rng::SimRng;
 use super::faults::{Fault, Faults};
@@ -28,9 +29,9 @@ pub struct Host {
     pub body: HostHardware,
     pub node: Option<Node>,
     keeper: Option<KeeperProcess>,
-    /// When the watchdog resets it.
+    /// The time at which the watchdog resets the host.
     reset_at: Option<Millis>,
-    /// Of its clock, in thousandths of the true one's.
+    /// Rate of the host's clock, in thousandths of the true rate.
     rate: u64,
 }
 
@@ -38,20 +39,22 @@ pub struct Host {
 pub struct HostHardware {
     pub id: HostId,
     pub facts: HostFacts,
-    /// The positions of its datastores. The keeper knows each by its index in this list.
+    /// The positions of the host's datastores. The keeper identifies each by its index in this
+    /// list.
     pub mounts: Vec<usize>,
     pub clock: Millis,
     pub faults: Vec<Fault>,
     pub runs: BTreeMap<ContainerId, Run>,
-    /// Datastores that did not answer at the node's last look.
+    /// The datastores that did not respond to the node's last check.
     pub gone: Vec<usize>,
-    /// What the keeper asks of the node.
+    /// The runs that the keeper asks the node to stop.
     pub stops: Vec<FencedRun>,
     /// The fences that the keeper has seen, by datastore.
     copies: BTreeMap<usize, Vec<Fence>>,
 }
 
-/// What comes of a call to datastores; the worst of several counts.
+/// The result of datastore I/O, ordered from best to worst. For several datastores, the worst
+/// result applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Reach {
     Answers,
@@ -62,7 +65,7 @@ pub enum Reach {
 /// The state of a simulated keeper.
 struct KeeperProcess {
     keeper: Keeper,
-    /// Those that have not come to their end.
+    /// Lease renewals that are still in progress.
     renewals: Vec<Renewal>,
 }
 
@@ -75,7 +78,7 @@ impl Host {
         Host { body, node: None, keeper: None, reset_at: None, rate: dice.within(991..1010) }
     }
 
-    /// One tick. `leader` is there if it would answer.
+    /// Runs one tick. `leader` is `None` if the leader is absent or would not respond.
     pub fn turn(
         &mut self,
         faults: &mut Faults,
@@ -114,11 +117,11 @@ impl Host {
         }
     }
 
-    /// Ends what its faults end.
+    /// Applies the host's active faults, by killing the processes and VMs that they affect.
     fn apply_faults(&mut self, faults: &mut Faults, around: &mut OutageContext) {
         let body = &mut self.body;
         body.faults = faults.of(body.id);
-        // It fires within this tick.
+        // The watchdog is due if it would fire within this tick.
         let is_due = self.reset_at.is_some_and(|at| at <= body.clock + TICK_MS);
         if body.has(Fault::KeeperDown) && is_due {
             around.note("watchdog", || body.facts.name.clone());
@@ -174,7 +177,7 @@ impl HostHardware {
         self.faults.iter().filter_map(of).max().unwrap_or(Reach::Answers)
     }
 
-    /// The node's look before it launches a machine.
+    /// Returns whether a fence names this run. The node checks this before it launches a VM.
     pub fn is_fenced(&self, run: &Run, around: &OutageContext) -> bool {
         let there =
             run.datastores.iter().filter_map(|one| around.store.fences.get(&(self.id, *one)));
@@ -182,7 +185,7 @@ impl HostHardware {
         named.any(|named| RunId::of(named) == run.id)
     }
 
-    /// Those whose virtual CPUs run.
+    /// Returns the runs whose virtual CPUs are executing.
     pub fn executing(&self) -> impl Iterator<Item = &Run> {
         let stands = self.has(Fault::Stall);
         self.runs
@@ -216,7 +219,7 @@ impl KeeperProcess {
         }
     }
 
-    /// Answers when the watchdog is to reset the host.
+    /// Executes the keeper's decisions. Returns the time at which the watchdog will reset the host.
     fn decide(&mut self, body: &mut HostHardware, around: &mut OutageContext) -> Millis {
         let runs = body.runs.values().map(|run| run.surveyed(&body.mounts)).collect();
         let survey = RunSurvey { began: body.clock, runs };

@@ -1,7 +1,7 @@
 //! The clusters and datastores of one seed.
 //!
-//! An even seed has one cluster on two shared datastores. An odd seed has two or three clusters.
-//! Each of those has a shared datastore, and each host has a local one. In two of three such cells,
+//! An even seed has one cluster on two shared datastores. An odd seed has two or three clusters,
+//! each with a shared datastore, and each host has a local datastore. In two thirds of these cells,
 //! one more datastore is shared by all clusters.
 
 use super::super::rng::SimRng;
@@ -10,9 +10,10 @@ use berth_model::{ClusterId, DatastoreId, HostId};
 
 /// The position of a datastore that all hosts mount, if there is one.
 pub const CELL_WIDE: usize = 0;
-/// The position of the first host's local datastore. Those of the clusters come before it.
+/// The position of the first host's local datastore. The clusters' shared datastores have lower
+/// positions.
 pub const FIRST_LOCAL: usize = 4;
-/// Hosts of a cell with several clusters.
+/// Number of hosts in a cell with several clusters.
 const HOSTS: usize = 6;
 
 pub struct Layout {
@@ -38,7 +39,7 @@ impl Layout {
         (0..self.clusters).map(cluster_id)
     }
 
-    /// The number of the cluster of the host with this number.
+    /// Returns the cluster number for a host number.
     pub fn cluster_of(&self, host: usize) -> usize {
         host * self.clusters / self.hosts
     }

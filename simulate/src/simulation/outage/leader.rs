@@ -1,8 +1,9 @@
-//! One reign: the shipped liveness, detector, planner and mover, called as often as their actors call them, and the
-//! commands that wait to be committed.
+//! A simulated leader for one term: the production liveness tracker, detector, planner and mover,
+//! each called at the same interval as in its real actor, and the commands that wait to be
+//! committed.
 //!
-//! Guarantees: a command may be committed long after it was proposed, so each part decides on a fleet that is behind.
-//! A node hears only of what the fleet says has changed for it.
+//! Guarantees: a command may be committed long after it was proposed, so each component decides on
+//! a stale fleet. A node receives an update only if the fleet reports a change for its host.
 
 use super::faults::{Fault, Faults};
 use super::host::{BOOT_MS, Host, HostHardware};
@@ -26,7 +27,7 @@ use std::sync::Arc;
 
 const MOVER_MS: Millis = 1_000;
 const USAGE_MS: Millis = 5_000;
-/// The host that has a fence command.
+/// The only host that has a fence command.
 const SWITCHABLE: &str = "host-1";
 
 pub struct Leader {
@@ -35,19 +36,19 @@ pub struct Leader {
     usage: Usage,
     planner: Planner,
     mover: Mover,
-    /// The number of each, and whether its host is recorded as seen.
+    /// Each host's session number, and whether its `HostSeen` command is committed.
     sessions: BTreeMap<HostId, (u64, bool)>,
     log: Queue<(CommandBody, Waiter)>,
-    /// Whether a plan is in the log, and how many moves are.
+    /// Whether a plan is waiting in the log, and the number of move proposals that are waiting.
     open: (bool, usize),
-    /// Changes up to this index are in `stale` or told.
+    /// Fleet index up to which changed hosts have been added to `stale`.
     seen: u64,
     stale: BTreeSet<HostId>,
-    /// Fence commands that run: when they end, for which incident.
+    /// Running fence commands, each as its end time and incident number.
     switching: Vec<(Millis, u64)>,
 }
 
-/// Who hears what came of a command.
+/// The proposer of a command, which receives its result.
 enum Waiter {
     Nobody,
     Operator(EndpointId),
@@ -59,7 +60,7 @@ enum Waiter {
 }
 
 impl Leader {
-    /// It knows nothing but the fleet.
+    /// Creates a newly elected leader, which has no state except the fleet.
     pub fn elected(fleet: &Fleet, around: &mut OutageContext) -> Leader {
         around.note("elected", String::new);
         let silent_after =
@@ -83,7 +84,8 @@ impl Leader {
         }
     }
 
-    /// Some of its log had reached a majority; nobody is told which.
+    /// Simulates the leader's failure. A random prefix of its log is committed, and no proposer
+    /// gets a response.
     pub fn fall(
         mut self,
         truth: &mut CommittedState,
@@ -102,7 +104,8 @@ impl Leader {
     }
 
     pub fn admit(&mut self, body: &HostHardware, around: &mut OutageContext) -> Link {
-        // A host asks once in a tick at most.
+        // The current time is a unique session number, because a host connects at most once per
+        // tick.
         let session = around.now;
         self.sessions.insert(body.id, (session, false));
         self.liveness.heard(body.id);
@@ -110,7 +113,7 @@ impl Leader {
         Link::new(session, around.now)
     }
 
-    /// Takes what a node has sent, and tells it what is new. False if its session is over.
+    /// Receives a node's messages and sends it any updates. Returns false if the session has ended.
     pub fn attend(
         &mut self,
         body: &HostHardware,
@@ -154,7 +157,7 @@ impl Leader {
         true
     }
 
-    /// One tick. An error is what does not hold after a command.
+    /// Runs one tick. Returns an error if a command violates an invariant.
     pub fn turn(
         &mut self,
         hosts: &mut [Host],
@@ -205,7 +208,8 @@ impl Leader {
         self.stale.extend(self.detector.take_uninformed());
     }
 
-    /// A fence command resets its host, whatever has become of that meanwhile, or fails.
+    /// Finishes a due fence command, which either fails or resets its host, whatever the host's
+    /// current state.
     fn switch_off(&mut self, fleet: &Fleet, faults: &mut Faults, around: &mut OutageContext) {
         let now = around.now;
         let Some((_, incident)) = self.switching.pop_if(|(due, _)| *due <= now) else { return };
@@ -213,7 +217,8 @@ impl Leader {
             && !around.mishap(200)
         {
             faults.begin(Some(host), Fault::Death, BOOT_MS, around);
-            // Its power is gone with the next tick, and the command ends after that.
+            // The host loses power in the next tick, and the fence command must not report success
+            // before that.
             let declare = CommandBody::DeclareDead { incident, proof: Proof::Command };
             self.log.send_for(now + TICK_MS, (declare, Waiter::Nobody));
         }

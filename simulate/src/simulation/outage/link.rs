@@ -1,7 +1,7 @@
 //! The session between one node and the leader.
 //!
-//! Promises, as TCP's: messages keep their order, may be late, and wait while the way is blocked. Those that are on
-//! their way when either end gives the session up are lost.
+//! Guarantees, as in TCP: messages keep their order, may be delayed, and are queued while the path
+//! is blocked. Messages in transit are lost when either end closes the session.
 
 use super::world::OutageContext;
 use berth_model::availability::witness::{LeaseObservation, LeaseWatch};
@@ -10,18 +10,18 @@ use berth_node_base::clock::Millis;
 use std::collections::VecDeque;
 
 pub struct Link {
-    /// The leader's.
+    /// The session number, assigned by the leader.
     pub session: u64,
-    /// When the node last heard the leader.
+    /// The time at which the node last had contact with the leader.
     pub heard: Millis,
-    /// So many facts of the outbox were sent on it.
+    /// Number of facts in the node's outbox that were sent on this session.
     pub sent: usize,
     pub up: Queue<Up>,
     pub down: Queue<Down>,
 }
 
 pub enum Up {
-    /// Its host's facts have changed.
+    /// The host's facts have changed.
     Greeting(Box<CommandBody>),
     Facts(Vec<Fact>),
     Sightings(Vec<LeaseObservation>),
@@ -30,7 +30,7 @@ pub enum Up {
 pub enum Down {
     Assignment(Assignment),
     Watch(LeaseWatch),
-    /// So many facts more are committed.
+    /// This many additional facts are committed.
     Kept(usize),
 }
 

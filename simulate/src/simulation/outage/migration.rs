@@ -12,7 +12,7 @@ use berth_node::vm::migration::state_machine::{
 use berth_node::vm::migration::{MigrationDecision, MigrationResult, MigrationRole, MigrationSide};
 use berth_node_base::clock::Millis;
 
-/// A side that has not heard the other for so long gives up.
+/// A side aborts the migration if it receives nothing from the other side for this long.
 const SILENCE_MS: Millis = 10_000;
 
 /// One side of a simulated live migration.
@@ -22,14 +22,14 @@ pub struct SimulatedMigration {
     action: MigrationAction,
     began: Millis,
     heard: Millis,
-    /// An earlier node had begun it.
+    /// Whether the migration was started by an earlier node process and adopted after a restart.
     is_found: bool,
 }
 
 /// The link between the two nodes.
 #[derive(Default)]
 pub struct SimulatedMigrationLink {
-    /// When source and target last spoke.
+    /// The times at which the source and the target last sent a message.
     spoke: [Millis; 2],
     said: LastMessage,
 }
@@ -40,7 +40,7 @@ enum LastMessage {
     #[default]
     Nothing,
     Offer,
-    /// The target has a machine, and memory is copied until then.
+    /// The target has created its VM, and memory is copied until this time.
     Ready(Millis),
     Whole,
     WentOn,
@@ -60,12 +60,13 @@ impl SimulatedMigration {
         )
     }
 
-    /// Whether its node has the machine in hand, and can cut its power.
+    /// Returns whether this node is the source and controls the VM, so that it can kill it.
     pub fn is_sending(&self) -> bool {
         self.part.side == MigrationSide::Source && !self.is_found
     }
 
-    /// Answers the outcome, once it is to be told.
+    /// Performs one action of the state machine. Returns the outcome once it is ready to be
+    /// reported.
     pub fn turn(
         &mut self,
         run: &mut Run,
@@ -109,7 +110,7 @@ impl SimulatedMigration {
             }
             MigrationAction::Propose(decision) => {
                 let decided = *around.store.decisions.entry(number).or_insert(decision);
-                // It was written, and the answer is lost.
+                // The decision was written, but the response is lost.
                 if around.mishap(100) {
                     MigrationInput::Undecided
                 } else {
@@ -144,7 +145,8 @@ impl SimulatedMigration {
         SimulatedMigration { part, state, action, began: now, heard: now, is_found }
     }
 
-    /// Whether it is done; an error is why it is given up.
+    /// Advances the memory copy. Returns whether it is complete, or the reason for aborting the
+    /// migration.
     fn copy(
         &mut self,
         run: &mut Run,

@@ -1,9 +1,9 @@
-//! The second simulation of each seed: outages of hosts, networks and datastores while container
-//! VMs are fenced, restarted, migrated, drained and balanced.
+//! The outage simulation, which runs for each seed: hosts, networks and datastores fail while
+//! container VMs are fenced, restarted, migrated, drained and balanced.
 //!
 //! ```text
 //!  operator ─► leader: log ─► fleet ─► planner, detector, mover       faults ─► all of them
-//!                 ▲ facts, sightings      │ assignments, watches
+//!                 ▲ facts, observations   │ assignments, watches
 //!                 └────── link ◄──────────┘
 //!               host: node, witness, keeper ◄─► store: leases, fences, decisions, locks
 //! ```
@@ -45,27 +45,27 @@ use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use world::OutageWorld;
 
-/// The dispatcher's.
+/// The dispatcher's tick interval.
 const TICK_MS: Millis = 250;
-/// Much happens in a tick: it counts as so many steps.
+/// Number of simulation steps that one tick counts as, since a tick covers many events.
 const STEPS_A_TICK: u64 = 12;
 
-/// A mistake in what is simulated, to see whether an invariant finds it.
+/// A bug injected into the simulated components, to test that an invariant detects it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Flaw {
-    /// A keeper freezes nothing.
+    /// The keeper never freezes a VM.
     KeeperDoesNotHalt,
-    /// A witness says of each lease that it has ended.
+    /// The witness reports every lease as expired.
     WitnessLies,
-    /// A target lets its machine go on without a word on the datastore.
+    /// A migration target resumes the VM without recording the decision on the datastore.
     TargetRunsUndecided,
-    /// Neither node nor keeper ends an at-least-one that was given up.
+    /// Neither the node nor the keeper stops an at-least-one run that the fleet has given up.
     StrayIsSpared,
-    /// The cell is not told of its rules.
+    /// The placement rules are never created in the cell.
     RulesUntold,
-    /// Nothing moves unless an operator names it.
+    /// The mover plans nothing, so only operator-requested migrations happen.
     MoverSleeps,
-    /// The leader releases each brake.
+    /// The leader releases the brake whenever it engages.
     BrakeSlips,
     /// A node reports a run that it lost in a reboot as an ordinary exit.
     RebootUnreported,
@@ -74,9 +74,9 @@ pub enum Flaw {
 /// The result of one simulation run.
 pub struct Outcome {
     pub report: SimulationReport,
-    /// How often each kind of thing happened, by the word that its lines in the trace begin with.
+    /// Number of events of each kind, keyed by the first word of their trace lines.
     pub counts: BTreeMap<&'static str, u64>,
-    /// For what follows.
+    /// The trace, handed back for the next simulation.
     pub trace: Trace,
 }
 

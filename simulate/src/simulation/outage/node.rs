@@ -1,7 +1,9 @@
-//! One process of a node: its session, and an agent that carries out what the shipped diffs say.
+//! A simulated node process: its session, and an agent that executes the steps of the production
+//! diffs.
 //!
-//! Promises, as the real one's: it knows nothing but what it finds on its host; a fact is told to each session until
-//! one has kept it; without a session it follows no assignment.
+//! Guarantees, as for the real node: it starts with no state except what is stored on its host. A
+//! fact is resent in every session until it is acknowledged. Without a session, the node follows no
+//! assignment.
 
 use super::faults::Fault;
 use super::host::{HostHardware, Reach};
@@ -24,13 +26,13 @@ use berth_node_base::clock::Millis;
 use berth_scheduler::Fleet;
 use std::collections::BTreeMap;
 
-/// A leader that says nothing for so long is given up.
+/// The node drops its session if the leader is silent for this long.
 const SILENCE_MS: Millis = 5_000;
-/// Without a leader it looks whom else it reaches after so long.
+/// Time without a leader after which the node determines whether it is partitioned or isolated.
 const TIMEOUT_MS: Millis = 2_000;
-/// It hears what the keeper asks of it so often.
+/// Interval at which the node polls the keeper's stop requests.
 const KEEPER_MS: Millis = 500;
-/// Between two looks at its datastores.
+/// Interval between checks of the host's datastores.
 const SURVEY_MS: Millis = 5_000;
 
 pub struct Node {
@@ -38,9 +40,9 @@ pub struct Node {
     pub link: Option<Link>,
     pub standing: HostConnectivity,
     pub lease_ms: Option<Millis>,
-    /// Of its present session.
+    /// The assignment received in the current session.
     pub assignment: Option<Assignment>,
-    /// When it last had one.
+    /// The last time at which the node had a session.
     led: Millis,
     outbox: Vec<Fact>,
     witness: Witness,
@@ -49,9 +51,9 @@ pub struct Node {
     ends: BTreeMap<ContainerId, Fact>,
     outcomes: BTreeMap<ContainerId, Fact>,
     pub actors: BTreeMap<ContainerId, Actor>,
-    /// Each waits for the datastore at this position.
+    /// Pending tasks, each waiting for the datastore at the given position.
     chores: Vec<(usize, ContainerId, NodeTask)>,
-    /// Something has changed since the diffs were asked.
+    /// Whether the state has changed since the diffs last ran.
     is_unsettled: bool,
 }
 
@@ -63,7 +65,7 @@ enum NodeTask {
 }
 
 impl Node {
-    /// It adopts what an earlier one has left.
+    /// Starts a node process, which adopts the runs left by the previous process.
     pub fn new(body: &mut HostHardware, around: &OutageContext) -> Node {
         body.runs.retain(|_, run| run.started_at.is_some() || run.part.is_some());
         let adopted = |run: &Run| LocalVm::Run { epoch: run.id.epoch, ending: StopSent::Adopted };
@@ -94,7 +96,8 @@ impl Node {
         around: &mut OutageContext,
     ) {
         let is_online = !body.has(Fault::Cut) && !body.has(Fault::Partition);
-        // What waited for a node that stood still is read before it learns that its session is over.
+        // After a stall, the node reads its queued messages before it detects that the session has
+        // ended.
         while is_online
             && let Some(message) = self.link.as_mut().and_then(|link| link.down.take(around.now))
         {
@@ -145,7 +148,7 @@ impl Node {
             }
             (Some(link), None) => now - link.heard > SILENCE_MS,
             (None, Some(leader)) => {
-                // It pauses between attempts.
+                // Skip some ticks, to model the pause between connection attempts.
                 self.link = (!around.mishap(500)).then(|| leader.admit(body, around));
                 false
             }
@@ -205,7 +208,7 @@ impl Node {
         }
     }
 
-    /// Runs and chores go on.
+    /// Advances the run actors and the pending tasks.
     fn work(&mut self, body: &mut HostHardware, around: &mut OutageContext) {
         for stop in body.stops.iter().filter(|_| around.now.is_multiple_of(KEEPER_MS)) {
             let RunId { container, epoch } = RunId::of(stop);
@@ -267,7 +270,7 @@ impl Node {
         self.is_unsettled = true;
     }
 
-    /// Until neither diff has anything left to do.
+    /// Runs the migration diff and the assignment diff until neither returns a step.
     fn settle(&mut self, body: &mut HostHardware, around: &mut OutageContext) {
         let Some(assignment) = self.assignment.take() else { return };
         while std::mem::take(&mut self.is_unsettled) {

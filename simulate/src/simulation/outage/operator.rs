@@ -1,6 +1,8 @@
-//! Clients and operators: they keep a dozen container VMs, and order what they please, whatever is under way.
+//! Simulated clients and operators. They maintain a dozen container VMs and send random commands,
+//! regardless of any operation in progress.
 //!
-//! Guarantees: who says that a host is off has seen it so. In the calm they arm the clusters and leave one host drained.
+//! Guarantees: an operator declares a host dead only if it really is powered off. In the calm
+//! phase, the operators arm all clusters and leave one host drained.
 
 use super::faults::{Fault, Faults};
 use super::fixture::{self, VMS};
@@ -20,12 +22,12 @@ const ROUND_MS: Millis = 2_000;
 
 #[derive(Default)]
 pub struct Operator {
-    /// The host that stays drained in the calm.
+    /// The host that stays drained in the calm phase.
     drained: Option<HostId>,
 }
 
 impl Operator {
-    /// What they ask for in this tick.
+    /// Returns the commands to send in this tick.
     pub fn turn(
         &mut self,
         hosts: &[Host],
@@ -96,7 +98,7 @@ pub fn request(body: CommandBody) -> Request {
     (if is_tenants { ENDPOINT } else { EndpointId::SYSTEM }, body)
 }
 
-/// Makes those that are missing, and starts the new ones; now and then also one that is down.
+/// Creates missing container VMs and starts new ones. Occasionally also starts an exited VM.
 fn supply(fleet: &Fleet, around: &mut OutageContext) -> Vec<CommandBody> {
     let supply = |number| {
         let name = fixture::name(number);
@@ -105,7 +107,8 @@ fn supply(fleet: &Fleet, around: &mut OutageContext) -> Vec<CommandBody> {
             return Some(CommandBody::CreateContainer(Box::new(new)));
         };
         let is_down = matches!(vm.state, VmState::Exited { .. }) && vm.restarts.due.is_none();
-        // Those that are down by a mistake of the cell are to show in the calm.
+        // Restart exited VMs only rarely, so that a VM that the cell wrongly left down is detected
+        // in the calm phase.
         let is_shared = vm.labels().contains_key(fixture::SHARES);
         let is_new = vm.state == VmState::Created && (!is_shared || around.mishap(300));
         (is_new || is_down && around.mishap(30))
@@ -114,7 +117,7 @@ fn supply(fleet: &Fleet, around: &mut OutageContext) -> Vec<CommandBody> {
     VMS.filter_map(supply).collect()
 }
 
-/// A host that is to be shut down is, once it is empty.
+/// Powers off each host that has a pending shutdown and is empty.
 fn reboot(hosts: &[Host], fleet: &Fleet, faults: &mut Faults, around: &mut OutageContext) {
     for Host { body, .. } in hosts {
         let shutdown = fleet.drain_of(body.id).and_then(|drain| drain.shutdown.as_ref());

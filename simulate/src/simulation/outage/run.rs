@@ -1,7 +1,8 @@
-//! One run on one host: its machine, which outlives a node, and its actor, which does not.
+//! One run on one host: its VM, which survives a node restart, and its actor, which does not.
 //!
-//! Promises, as the real ones': a run that has left anything is not started again; one that a fence names is not
-//! launched; whatever would end a run waits while it is open whose it is.
+//! Guarantees, as for real runs: a run that has left files on the datastore is not started again. A
+//! run that a fence names is not launched. Any action that would end a run waits while a migration
+//! has not decided which host owns it.
 
 use super::Flaw;
 use super::host::{HostHardware, Reach};
@@ -18,40 +19,40 @@ use berth_node_base::clock::Millis;
 
 const NOT_STARTED: i32 = 128;
 const KILLED: i32 = 137;
-/// Of a machine that ended, and not by its node's hand.
+/// Exit code of a VM that ended without its node stopping it.
 const UNKNOWN_EXIT_CODE: i32 = 255;
 
-/// What its host has of it.
+/// The state of a run on its host.
 pub struct Run {
     pub id: RunId,
     pub name: String,
     pub promise: Promise,
-    /// Positions of those of its disks; the delta's is first.
+    /// Positions of the datastores that hold the run's disks, starting with the delta disk's.
     pub datastores: Vec<usize>,
     pub writes: Vec<VolumeId>,
     pub machine: Machine,
-    /// By the keeper.
+    /// Whether the keeper has frozen the VM.
     pub is_frozen: bool,
     pub started_at: Option<Timestamp>,
-    /// In its last migration.
+    /// The run's role in its last migration.
     pub part: Option<MigrationRole>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Machine {
     None,
-    /// For a migration.
+    /// The VM is paused for a migration.
     Halted,
     Running,
 }
 
 pub struct Actor {
     pub epoch: Epoch,
-    /// Its part in the migration that is ordered.
+    /// The run's role in the migration that the assignment orders.
     pub wish: Option<MigrationRole>,
     pub is_stopped: bool,
     pub is_killed: bool,
-    /// What it tells of a machine that is not there.
+    /// The exit status to report if the VM has disappeared.
     exit_if_gone: Exit,
     migrated: Option<MigrationNumber>,
     phase: Phase,
@@ -66,9 +67,9 @@ enum Phase {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ended {
-    /// A fact says how.
+    /// The exit is reported with a fact.
     Told,
-    /// It never was, or is another host's.
+    /// No exit is reported: the run never started, or belongs to another host.
     Untold,
 }
 
@@ -94,13 +95,13 @@ impl Run {
         }
     }
 
-    /// What says that it has started, if it has here.
+    /// Returns the `VmStarted` fact, if the run started on this host.
     pub fn start(&self) -> Option<Fact> {
         let RunId { container, epoch } = self.id;
         self.started_at.map(|started_at| Fact::VmStarted { container, epoch, started_at })
     }
 
-    /// As the keeper of a host with these datastores sees it.
+    /// Returns the keeper's view of the run, on a host that mounts these datastores.
     pub fn surveyed(&self, mounts: &[usize]) -> decide::SurveyedRun {
         let activity = match (self.machine, self.is_frozen) {
             (Machine::None, _) => Activity::Absent,
@@ -135,7 +136,8 @@ impl Actor {
         Actor { wish: Some(part.clone()), ..Actor::new(epoch, Some(part.order.number), phase) }
     }
 
-    /// Its last migration is settled again first.
+    /// Creates the actor of an adopted run. The actor first resolves the run's last migration
+    /// again.
     pub fn adopting(run: &Run, around: &OutageContext) -> Actor {
         let found = |part| Phase::Moving(Box::new(SimulatedMigration::find(part, around)));
         let phase = run.part.clone().map_or(Phase::Running, found);
@@ -153,12 +155,13 @@ impl Actor {
         }
     }
 
-    /// Whether it can end its machine now; an adopted one has none until its last migration is settled.
+    /// Returns whether the actor can kill its VM now. For an adopted run, it cannot until the last
+    /// migration is resolved.
     pub fn has_machine(&self) -> bool {
         !matches!(&self.phase, Phase::Moving(passage) if !passage.is_sending())
     }
 
-    /// One tick. Nothing of a run that has ended is left on the host.
+    /// Runs one tick. A run that ends is removed from the host.
     pub fn turn(
         &mut self,
         id: ContainerId,
@@ -210,7 +213,7 @@ impl Actor {
                 let outcome = passage.turn(run, goes_on, body, around)?;
                 let keeps = passage.part.side.keeps(outcome.decision);
                 facts.push(outcome.fact(run.id.container, number, MigrationCost::default()));
-                // A target that rebooted after the decision has the run, and never had its machine.
+                // A target that rebooted after the decision owns the run but has no VM for it.
                 if passage.part.side == MigrationSide::Target && run.part.is_none() {
                     self.find_machine_gone(around);
                 }
@@ -256,7 +259,7 @@ impl Actor {
             _ if run.datastores.iter().any(|one| body.gone.contains(one)) => "a datastore is gone",
             Reach::Hangs => return None,
             Reach::Fails => "a datastore failed",
-            // It is adopted, and its machine is gone.
+            // The run was launched before, so it is adopted with its VM gone.
             Reach::Answers if !around.store.traces.insert(run.id) => {
                 around.note("lost-in-reboot", || run.name.clone());
                 self.find_machine_gone(around);

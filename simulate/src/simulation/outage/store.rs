@@ -1,7 +1,7 @@
-//! What lies on the datastores, and the locks that their server keeps.
+//! The contents of the simulated datastores, and the locks that their server maintains.
 //!
-//! Guarantees: what one has written the next one reads. Only deltas have a lock, so that nothing but the cell keeps
-//! the writers of a volume apart. Does not: ask who reaches it; hosts do.
+//! Guarantees: every read sees the latest write. Only delta disks have a lock, so the cell alone
+//! must prevent concurrent writers of a volume. Does not: check reachability; hosts do.
 
 use super::TICK_MS;
 use berth_model::availability::witness::Fence;
@@ -13,16 +13,17 @@ use berth_node::witness::judge::LeaseReading;
 use berth_node_base::clock::Millis;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// For how long the lock of a host that is gone is kept.
+/// Possible times for which the server retains the lock of an unreachable host. The seed selects
+/// the time.
 const RETENTIONS: [Millis; 3] = [0, 90_000, Millis::MAX];
 
 #[derive(Default)]
 pub struct Store {
-    /// By host, and position of the datastore.
+    /// Leases, keyed by host and datastore position.
     pub leases: BTreeMap<(HostId, usize), LeaseReading>,
     pub fences: BTreeMap<(HostId, usize), Vec<Fence>>,
     pub decisions: BTreeMap<MigrationNumber, MigrationDecision>,
-    /// Runs that have left something.
+    /// The runs that have left files on a datastore.
     pub traces: BTreeSet<RunId>,
     pub discarded: BTreeSet<ContainerId>,
     retention: Millis,
@@ -40,7 +41,7 @@ impl Store {
         Store { retention: RETENTIONS[(seed % 3) as usize], ..Store::default() }
     }
 
-    /// Of several who write one fence the first counts.
+    /// Writes a fence. If several witnesses write the same fence, the first write wins.
     pub fn write_fence(&mut self, host: HostId, datastore: usize, fence: &Fence) {
         let there = self.fences.entry((host, datastore)).or_default();
         if there.iter().all(|other| other.number != fence.number) {
@@ -57,7 +58,8 @@ impl Store {
         self.locks.insert(container, Lock { host, datastore, heard: now });
     }
 
-    /// The server hears a host, and which of its locks it still `needs`.
+    /// Refreshes a host's locks on a datastore, and releases the locks for which `needs` returns
+    /// false.
     pub fn hear(
         &mut self,
         (host, datastore): (HostId, usize),

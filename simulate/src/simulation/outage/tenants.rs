@@ -1,8 +1,8 @@
-//! The operations of a cell with several clusters: a second tenant, quotas, cluster limits, failover
-//! policy, relocation, and migrations and drains between clusters.
+//! The operations of a cell with several clusters: a second tenant, quotas, cluster limits,
+//! failover policy, relocation, and migrations and drains between clusters.
 //!
-//! Guarantees: the calm ends cluster drains, but keeps all quotas and limits. The cell must heal
-//! within them.
+//! Guarantees: the calm phase ends cluster drains, but keeps all quotas and limits. The cell must
+//! heal within them.
 
 use super::super::fixture as first;
 use super::super::rng::SimRng;
@@ -27,10 +27,10 @@ use std::collections::BTreeSet;
 pub const SECOND_TENANT: EndpointId = EndpointId::from_bytes([2; 16]);
 const ROUND_MS: Millis = 2_000;
 
-/// A command, and the endpoint that it is sent for.
+/// A command and the endpoint on whose behalf it is sent.
 pub type Request = (EndpointId, CommandBody);
 
-/// The requests of this tick.
+/// Returns the requests to send in this tick.
 pub fn turn(fleet: &Fleet, around: &mut OutageContext) -> Vec<Request> {
     let mut requests = Vec::new();
     if !around.layout.is_multi_cluster() {
@@ -58,7 +58,8 @@ pub fn turn(fleet: &Fleet, around: &mut OutageContext) -> Vec<Request> {
     requests
 }
 
-/// Relocates as the API does: before a first start, and after its refusal.
+/// Relocates disks at the same points as the API: before a VM's first start, and after that start
+/// is refused.
 fn relocations(fleet: &Fleet) -> impl Iterator<Item = Request> {
     fleet.containers().filter_map(|vm| {
         let was_refused = matches!(vm.state, VmState::Waiting { refused: Some(_), .. });
@@ -67,17 +68,20 @@ fn relocations(fleet: &Fleet) -> impl Iterator<Item = Request> {
     })
 }
 
-/// Keeps the second tenant's container VMs. Each may be pinned to a cluster or a local datastore.
+/// Creates, starts and replaces the second tenant's container VMs. Each may be pinned to a cluster
+/// or a local datastore.
 fn supply(fleet: &Fleet, around: &mut OutageContext) -> Vec<Request> {
     let OutageContext { layout, dice, .. } = around;
     let supply = |number| {
         let name = fixture::name(number);
         if let Some(vm) = fleet.containers_of(SECOND_TENANT).find(|vm| vm.name == name) {
             if vm.state == VmState::Created {
-                // Its cluster may fail or be drained meanwhile, which calls for a relocation.
+                // Delay the start, so that the VM's cluster may fail or be drained first and force
+                // a relocation.
                 return dice.permille(250).then_some(CommandBody::StartContainer { id: vm.id });
             }
-            // Its replacement meets the current quota and cluster limits.
+            // Remove the VM occasionally, so that its replacement is subject to the current quota
+            // and cluster limits.
             let remove = CommandBody::RemoveContainer { id: vm.id, force: true };
             return dice.permille(30).then_some(remove);
         }
@@ -119,7 +123,8 @@ fn order(fleet: &Fleet, around: &mut OutageContext) -> Option<CommandBody> {
     })
 }
 
-/// Each tenant has one image from the start.
+/// Returns a command that sets a random endpoint policy. The image limits allow for the one image
+/// that each tenant starts with.
 pub fn set_policy(endpoint: EndpointId, layout: &Layout, dice: &mut SimRng) -> CommandBody {
     let is_limited = dice.permille(if endpoint == ENDPOINT { 300 } else { 700 });
     let policy = EndpointPolicy {

@@ -7,7 +7,8 @@ fn simulate(seed: u64, flaw: Option<Flaw>) -> Outcome {
     run(Options { seed, steps: STEPS }, flaw, Trace::default())
 }
 
-/// The same 24 seeds each time, unless `BERTH_SEED` or `BERTH_LONG` name another beginning; `BERTH_SEEDS` says how many.
+/// Runs a fixed set of 24 seeds. `BERTH_SEED` or `BERTH_LONG` selects another first seed, and
+/// `BERTH_SEEDS` sets the count.
 #[test]
 fn cells_come_through_every_outage() {
     let long = std::env::var_os("BERTH_LONG").is_some();
@@ -28,7 +29,8 @@ fn cells_come_through_every_outage() {
         "{}\nits trace: cargo run -p berth-simulate --example seed -- SEED {STEPS} > trace",
         failed.join("\n")
     );
-    // Each occurs several times in most runs, so that other seeds reach it too.
+    // Each of these events occurs several times in most runs, so the check also passes with other
+    // seeds.
     let wanted = "dead isolated partitioned frozen thawed fenced lease-ended obeyed locked brake \
                   datastore-lost live cold stayed drain balance lost-in-reboot \
                   relocated pinned local-delta cluster-limit failover-limit cross-cluster-failover \

@@ -1,4 +1,5 @@
-//! A node's witness: it writes fences and reads leases, and the shipped judge says what they come to.
+//! A node's simulated witness. It writes fences and reads leases, and the production `LeaseJudge`
+//! evaluates the readings.
 
 use super::Flaw;
 use super::host::{HostHardware, Reach};
@@ -9,7 +10,7 @@ use berth_model::availability::witness::{LeaseObservation, LeaseStatus, WatchedL
 use berth_node::witness::judge::LeaseJudge;
 use berth_node_base::clock::Millis;
 
-/// What has not changed is told again after so long.
+/// Interval at which unchanged observations are sent again.
 const RESEND_MS: Millis = 900;
 
 #[derive(Default)]
@@ -22,12 +23,12 @@ struct Followed {
     watched: WatchedLease,
     judge: LeaseJudge,
     written: Option<FenceNumber>,
-    /// Of a reading that hangs.
+    /// Start time of a lease read that is hanging.
     began: Option<Millis>,
 }
 
 impl Witness {
-    /// What was seen of a lease is kept for as long as it is watched.
+    /// Sets the watched leases. The history of a lease is kept for as long as it stays watched.
     pub fn follow(&mut self, all: Vec<WatchedLease>) {
         let mut before = std::mem::take(&mut self.leases);
         for watched in all {
@@ -42,7 +43,7 @@ impl Witness {
         }
     }
 
-    /// Answers what is to be told.
+    /// Reads all watched leases. Returns the observations to send, if any are due.
     pub fn turn(
         &mut self,
         body: &HostHardware,

@@ -27,7 +27,8 @@ use std::sync::Arc;
 /// Everything must heal within this time after the faults end. A restart or a failed migration
 /// waits at most ten minutes.
 const HEALED_AFTER_MS: Millis = 900_000;
-/// For so long it has to stay so; longer than the balancer's longest pause and its hold time.
+/// The cell must stay healed for this long, which exceeds the balancer's longest pause and its hold
+/// time.
 const QUIET_MS: Millis = 40_000;
 const LOOK_MS: Millis = 4_000;
 
@@ -44,7 +45,7 @@ pub struct OutageWorld {
 
 /// The context that all parts share.
 pub struct OutageContext {
-    /// The true time, and the cell's.
+    /// The true time, which is also the cell's time.
     pub now: Millis,
     pub dice: SimRng,
     pub flaw: Option<Flaw>,
@@ -52,15 +53,15 @@ pub struct OutageContext {
     pub is_calm: bool,
     pub store: Store,
     pub conduits: BTreeMap<MigrationNumber, SimulatedMigrationLink>,
-    /// When each host last had a fault of its own.
+    /// The time at which each host last had a fault of its own.
     pub troubled: BTreeMap<HostId, Millis>,
-    /// The runs that each host had whenever it died.
+    /// The runs that were executing on each host whenever it lost power.
     pub lost_power: BTreeSet<(HostId, RunId)>,
     pub counts: BTreeMap<&'static str, u64>,
     pub trace: Trace,
 }
 
-/// The committed state.
+/// The committed fleet, and the state that the invariants keep about it.
 #[derive(Default)]
 pub struct CommittedState {
     pub fleet: Arc<Fleet>,
@@ -92,7 +93,8 @@ impl OutageWorld {
         OutageWorld { around, truth, faults, hosts, leader: None, operator }
     }
 
-    /// So many ticks of faults, and the calm. An error is what does not hold.
+    /// Runs `ticks` ticks of faults and then the calm phase. An error describes the violated
+    /// invariant.
     pub fn pass(&mut self, ticks: u64) -> Result<(), String> {
         self.set_up()?;
         for _ in 0..ticks {
@@ -175,12 +177,13 @@ impl OutageWorld {
 }
 
 impl OutageContext {
-    /// True with this probability, in thousandths, during the fault phase.
+    /// Returns true with this probability, in thousandths, during the fault phase. Always false in
+    /// the calm phase.
     pub fn mishap(&mut self, permille: u32) -> bool {
         !self.is_calm && self.dice.permille(permille)
     }
 
-    /// When a message arrives that is sent now.
+    /// Returns the arrival time of a message that is sent now.
     pub fn arrival(&mut self) -> Millis {
         self.now + if self.mishap(30) { self.dice.within(0..1500) } else { 0 }
     }
@@ -192,7 +195,7 @@ impl OutageContext {
 }
 
 impl CommittedState {
-    /// An error is what does not hold afterwards.
+    /// Applies a command. An error describes the invariant that it violated.
     pub fn apply(
         &mut self,
         principal: Principal,
@@ -214,7 +217,7 @@ impl CommittedState {
     }
 }
 
-/// Notes what a command has brought about.
+/// Writes the effects of a command to the trace.
 fn trace_step(&Step { before, after, .. }: &Step<'_>, around: &mut OutageContext) {
     for (id, _) in after.containers_changed(before) {
         let Some(vm) = after.container(id) else { continue };

@@ -23,8 +23,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 const TICK_MS: u64 = 1000;
-/// The pauses after which an idle cell is given another tick. They outlast the mover's rests, the
-/// balancer's hold time, the wait for a restart's dependencies, and the back-off after a failed
+/// The pauses after which an idle cell is given another tick. They outlast the mover's cooldowns,
+/// the balancer's hold time, the wait for a restart's dependencies, and the back-off after a failed
 /// migration.
 const PAUSES_MS: [u64; 3] = [40_000, 40_000, 700_000];
 /// The bound on progress: a cell settles within this many ticks with activity.
@@ -35,18 +35,19 @@ pub struct Cell {
     pub now: u64,
     pub rng: SimRng,
     pub features: Features,
-    /// The features that consist of an earlier change, such as an added host.
+    /// The features that describe an earlier event in this run, such as an added host.
     pub history: Features,
     /// Whether reports and plans may be late, and migrations may fail.
     pub has_faults: bool,
     pub outages: Outages,
     /// The container VMs that a client has started and not stopped.
     pub should_run: BTreeSet<ContainerId>,
-    /// Keeps the leader from migrating, while an operator follows its advice.
+    /// Stops the leader from starting migrations while an operator applies its recommendations
+    /// manually.
     pub is_mover_paused: bool,
     planner: Planner,
     mover: Mover,
-    /// Proposed, and not committed yet.
+    /// Plans that are proposed but not yet committed.
     plans: Vec<Plan>,
     log: Rc<RefCell<(Trace, Coverage)>>,
 }
@@ -71,7 +72,8 @@ impl Cell {
         }
     }
 
-    /// An independent copy under a new leader. It writes to the same trace.
+    /// Returns an independent copy of the cell with a new leader. The copy writes to the same
+    /// trace.
     pub fn fork(&mut self) -> Cell {
         Cell {
             fleet: Arc::clone(&self.fleet),
@@ -86,12 +88,12 @@ impl Cell {
         }
     }
 
-    /// The new leader knows only the fleet.
+    /// Replaces the leader. The new leader has no state except the fleet.
     pub fn elect_leader(&mut self) {
         (self.planner, self.mover, self.plans) = Default::default();
     }
 
-    /// True with this probability, while there are faults.
+    /// Returns true with this probability during the fault phase, and otherwise false.
     pub fn fault(&mut self, permille: u32) -> bool {
         self.has_faults && self.rng.permille(permille)
     }
@@ -139,12 +141,12 @@ impl Cell {
         Ok(self.fleet.index() > index)
     }
 
-    /// Ticks until nothing happens any more, however long the cell waits.
+    /// Ticks until the cell stays idle, even after long pauses.
     pub fn settle(&mut self) -> Result<(), Violation> {
         self.settle_until(|_| false)
     }
 
-    /// The same, but it returns early once `is_done`.
+    /// Like `settle`, but returns as soon as `is_done` is true.
     pub fn settle_until(&mut self, is_done: impl Fn(&Cell) -> bool) -> Result<(), Violation> {
         let (mut busy, mut idle) = (0, 0);
         while busy < BUSY_TICKS_MAX {
@@ -155,14 +157,15 @@ impl Cell {
             } else if let Some(pause) = PAUSES_MS.get(idle) {
                 (self.now, idle) = (self.now + pause, idle + 1);
             } else {
-                // Predictions start from the fleet's time.
+                // Advance the fleet's time with a no-op command, because predictions start from
+                // that time.
                 return self.apply(CommandBody::Release { ids: Vec::new() }).map(drop);
             }
         }
         Err(format!("progress: the cell is still busy after {BUSY_TICKS_MAX} ticks"))
     }
 
-    /// Applies what is due by now, so that the next plan is made on the current fleet.
+    /// Applies any due expirations, so that the next plan is made on the current fleet.
     pub fn expire(&mut self) -> Result<(), Violation> {
         if self.fleet.next_expiry().is_some_and(|due| due.0 <= self.now) {
             drop(self.apply(CommandBody::Release { ids: Vec::new() })?);
@@ -170,7 +173,8 @@ impl Cell {
         Ok(())
     }
 
-    /// Lets the planner decide once. With faults, its plan may be committed only with the next.
+    /// Runs the planner once. During the fault phase, the commit may be delayed until after the
+    /// next plan.
     pub fn plan(&mut self) -> Result<(), Violation> {
         if self.fleet.unplaced_count() > 0 {
             let plan = self.planner.plan(&self.fleet, self.now);
@@ -190,7 +194,8 @@ impl Cell {
         plans.into_iter().try_for_each(|plan| self.commit(plan, is_alone))
     }
 
-    /// Each item is a command of its own, so that the oracle sees the fleet before it.
+    /// Commits each item of a plan as a separate command, so that the oracle sees the fleet before
+    /// every item.
     fn commit(&mut self, plan: Plan, is_alone: bool) -> Result<(), Violation> {
         let is_current = is_alone && plan.planned_at == self.fleet.index();
         let (planned, mut answers) = (Planned { at: plan.planned_at, by: 1 }, Vec::new());
@@ -224,7 +229,7 @@ impl Cell {
         Ok(())
     }
 
-    /// Records the features of a container VM that is on a host.
+    /// Records coverage for the features of a container VM, if it is on a host.
     pub fn meet(&self, occasion: Occasion, id: ContainerId) {
         let Some(vm) = self.fleet.container(id) else { return };
         if let Some(host) = vm.state.charged().and_then(|(host, _)| self.fleet.host(host)) {
@@ -236,7 +241,7 @@ impl Cell {
         self.fleet.placed_on(host).for_each(|vm| self.meet(occasion, vm.id));
     }
 
-    /// Records that a check came to a verdict.
+    /// Records that a check ran to a verdict.
     pub fn count(&self, check: &'static str) {
         *self.log.borrow_mut().1.checks.entry(check).or_default() += 1;
     }
@@ -257,7 +262,7 @@ impl Cell {
         id.and_then(|id| self.fleet.host(id)).map_or("no host", |host| &host.facts.name)
     }
 
-    /// The host on which the container VM has its allocation.
+    /// Returns the host on which the container VM has its allocation.
     pub fn host_of(&self, id: ContainerId) -> Option<HostId> {
         self.fleet.container(id)?.state.charged().map(|(host, _)| host)
     }

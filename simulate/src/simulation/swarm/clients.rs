@@ -1,4 +1,5 @@
-//! Requests of several commands, in the order in which the APIs send them.
+//! Client operations that consist of several commands, sent in the same order as the APIs send
+//! them.
 
 use super::Violation;
 use super::cell::Cell;
@@ -15,11 +16,11 @@ use berth_scheduler_core::planner::placing::{
 };
 use std::sync::Arc;
 
-/// Plans for which a client waits.
+/// Maximum number of planning rounds for which a client waits.
 const PLANS_MAX: usize = 12;
 const RELOCATIONS_MAX: usize = 8;
 
-/// Creates a container VM and waits for its datastore. Returns whether it has one.
+/// Creates a container VM and waits for its datastore. Returns whether a datastore was assigned.
 pub fn create(cell: &mut Cell, owner: EndpointId, new: NewContainer) -> Result<bool, Violation> {
     let id = new.id;
     if cell.apply_as(owner, CommandBody::CreateContainer(Box::new(new)))?.is_err() {
@@ -29,8 +30,8 @@ pub fn create(cell: &mut Cell, owner: EndpointId, new: NewContainer) -> Result<b
     Ok(cell.fleet.container(id).is_some_and(|vm| vm.datastore.is_some()))
 }
 
-/// Starts a container VM, and relocates it before that and after each refusal. One that is refused
-/// in the end keeps waiting.
+/// Starts a container VM, relocating its disks before the start and after each refusal. A VM that
+/// is still refused at the end keeps waiting.
 pub fn start(cell: &mut Cell, id: ContainerId) -> Result<(), Violation> {
     relocate(cell, id, false)?;
     if cell.apply(CommandBody::StartContainer { id })?.is_err() {
@@ -53,7 +54,7 @@ fn relocate(cell: &mut Cell, id: ContainerId, was_refused: bool) -> Result<bool,
     }
 }
 
-/// Returns whether the planner refused the container VM.
+/// Waits for the planner's decision, and returns whether it refused the container VM.
 fn await_decision(cell: &mut Cell, id: ContainerId) -> Result<bool, Violation> {
     for _ in 0..PLANS_MAX {
         match cell.fleet.container(id).map(|vm| &vm.state) {
@@ -84,7 +85,8 @@ impl PlacementRequest {
         PlacementRequest { owner, spec: Arc::new(spec), ids, gang: None }
     }
 
-    /// Decides it with the production worker. Apply must accept all that the worker proposes.
+    /// Decides the request with the production placement worker. The fleet must accept every
+    /// proposal of the worker.
     pub fn send(&self, cell: &mut Cell, mode: PlaceMode) -> Result<PlaceAnswer, Violation> {
         let item = |id: &ReservationId| PlaceItemRequest { wish: 0, endpoint: self.owner, id: *id };
         let batch = PlaceBatch {

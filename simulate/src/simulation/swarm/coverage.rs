@@ -1,17 +1,17 @@
-//! Counts how often two features met in a failover, a drain or a migration, and how often each
-//! property was checked.
+//! Counts how often each pair of features occurred together in a failover, a drain or a migration,
+//! and how often each property was checked.
 
 use super::features::{Feature, Features};
 use std::collections::BTreeMap;
 
-/// What happened to a container VM, whether or not it could move.
+/// An event that requires a container VM to move, whether or not the move succeeded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Occasion {
-    /// Its host was declared dead.
+    /// The VM's host was declared dead.
     Failover,
-    /// The drain of its host began.
+    /// A drain of the VM's host started.
     Drain,
-    /// An operator asked to move it, or the leader moved it for a rule or for balance.
+    /// An operator requested a migration, or the leader started one for a rule or for balancing.
     Migration,
 }
 
@@ -22,7 +22,7 @@ const FEATURES: usize = Feature::ALL.len();
 #[derive(Clone, Debug)]
 pub struct Coverage {
     meetings: Vec<u64>,
-    /// How often each check came to a verdict.
+    /// Number of times that each check ran to a verdict.
     pub checks: BTreeMap<&'static str, u64>,
 }
 
@@ -40,12 +40,13 @@ impl Coverage {
         }
     }
 
-    /// Each possible meeting and its count, the rarest first.
+    /// Returns the count of each possible combination of a feature pair and an occasion, rarest
+    /// first.
     pub fn meetings(&self) -> Vec<(u64, String)> {
         let mut all = Vec::new();
         for occasion in OCCASIONS {
             for (one, other) in pairs(Feature::ALL.iter().copied()) {
-                // A cluster has one mode.
+                // Two admission modes cannot occur together, because a cluster has only one.
                 if ![one, other].iter().all(|it| Feature::ADMISSION_MODES.contains(it)) {
                     let count = self.meetings[position(occasion, one, other)];
                     all.push((count, format!("{one:?} and {other:?} in a {occasion:?}")));

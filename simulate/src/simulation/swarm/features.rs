@@ -44,7 +44,8 @@ impl Feature {
 pub struct Features(u64);
 
 impl Features {
-    /// Seeds differ in how many features they have, too.
+    /// Returns a random set. The density is random too, so seeds differ in their number of
+    /// features.
     pub fn random(rng: &mut SimRng) -> Features {
         let (mut features, permille) = (Features::default(), rng.within(250..900) as u32);
         for feature in Feature::ALL {
@@ -67,7 +68,7 @@ impl Features {
         Feature::ALL.iter().copied().filter(move |feature| self.has(*feature))
     }
 
-    /// The features that apply to a container VM on `host` now.
+    /// Returns the features that currently apply to a container VM on `host`.
     pub fn of(cell: &Cell, vm: &ContainerVm, host: &Host) -> Features {
         let (fleet, demand) = (&*cell.fleet, &vm.spec.demand);
         let mut found = Features(cell.history.0 | Features::of_rules(fleet, vm).0);

@@ -1,6 +1,6 @@
-//! The swarm simulation: each seed switches on a random subset of the features that affect
-//! placement, so that any two of them meet in some failover, drain and migration (Groce et al.,
-//! "Swarm Testing", ISSTA 2012).
+//! The swarm simulation: each seed enables a random subset of the features that affect placement,
+//! so that every pair of features occurs together in some failover, drain and migration (Groce et
+//! al., "Swarm Testing", ISSTA 2012).
 //!
 //! ```text
 //!  operator, clients, faults ─► cell: fleet, planner, placement worker, mover ◄─► simulated nodes
@@ -9,9 +9,9 @@
 //!                             properties ◄── oracle
 //! ```
 //!
-//! A run has several rounds. Each has random requests and faults, and then a calm in which the cell
-//! must settle. Hosts may stay dead and drained through the calm. Predictions are then tried on
-//! forks of the cell.
+//! A run has several rounds. Each has random requests and faults, and then a calm phase in which
+//! the cell must settle. Hosts may stay dead or drained during the calm phase. The cell's
+//! predictions are then tested on forks of the cell.
 //!
 //! Does not: simulate leases, networks or replication. A fence command confirms each dead host. The
 //! outage and group simulations test those parts.
@@ -42,14 +42,14 @@ const ROUNDS: u64 = 3;
 /// One tick counts as this many of [`Options::steps`].
 const STEPS_PER_TICK: u64 = 200;
 
-/// The description of a property that does not hold.
+/// The description of a violated property.
 type Violation = String;
 
 /// The result of one run.
 pub struct Outcome {
     pub report: SimulationReport,
     pub coverage: Coverage,
-    /// For the next simulation of the seed.
+    /// The trace, handed back for the seed's next simulation.
     pub trace: Trace,
 }
 

@@ -17,7 +17,7 @@ use std::sync::Arc;
 /// An unused file server is stopped once the cell has been quiet for this long.
 const SERVER_IDLE_MS: u64 = 5000;
 
-/// The true state of the hosts, which the fleet learns later.
+/// The true state of the hosts, which reaches the fleet with a delay.
 #[derive(Clone, Default)]
 pub struct Outages {
     pub dead_hosts: BTreeSet<HostId>,
@@ -56,7 +56,7 @@ pub fn detect(cell: &mut Cell) -> Result<(), Violation> {
     Ok(())
 }
 
-/// Everything that nodes and controllers do in one tick.
+/// Runs one tick of failure detection, nodes and controllers.
 pub fn report(cell: &mut Cell) -> Result<(), Violation> {
     detect(cell)?;
     fence(cell)?;
@@ -92,7 +92,8 @@ fn facts_of(cell: &mut Cell, host: HostId) -> Vec<Fact> {
     let fleet = Arc::clone(&cell.fleet);
     let mut facts: Vec<Fact> =
         fleet.containers_on(host).filter_map(|vm| fact_of(cell, host, vm)).collect();
-    // The assignment has one order for each container VM, so a run hides its old delta disk.
+    // The assignment has only one order per container VM, so an old delta disk is not discarded
+    // while the VM runs on this host.
     let leftovers = fleet.leftovers_on(host).filter(|(id, _)| cell.host_of(*id) != Some(host));
     facts.extend(leftovers.map(|(container, _)| Fact::Discarded { container }));
     for open in fleet.migrations_to(host).filter(|it| cell.outages.dead_hosts.contains(&it.from)) {
@@ -139,7 +140,8 @@ fn run_controllers(cell: &mut Cell) -> Result<(), Violation> {
     for volume in fleet.shared_volumes() {
         let reconcile = CommandBody::ReconcileFileServer { volume };
         let is_due = match fleet.file_server_step(volume, Timestamp(cell.now)) {
-            // The real controller retries a rejected creation for ever.
+            // The real controller retries a rejected creation forever, which would keep the cell
+            // from settling.
             Some(FileServerStep::Start) => {
                 fleet.file_server(volume).is_some() || has_quota_for_server(cell, volume)
             }

@@ -25,7 +25,7 @@ const RULES_MAX: usize = 5;
 
 type Action = fn(&mut Operator, &mut Cell) -> Result<(), Violation>;
 
-/// Each action, its weight, and the feature that it needs.
+/// Each action, with its weight and the feature that it requires.
 const ACTIONS: &[(Action, u64, Option<Feature>)] = &[
     (Operator::run_vm, 14, None),
     (Operator::change_vm, 8, None),
@@ -50,7 +50,7 @@ const ACTIONS: &[(Action, u64, Option<Feature>)] = &[
 #[derive(Default)]
 pub struct Operator {
     pub faults: u64,
-    /// Created on reservations before the upgrade, and therefore pinned.
+    /// The container VMs created on reservations before the upgrade, which are therefore pinned.
     pinned_by_reservation: Vec<ContainerId>,
 }
 
@@ -64,7 +64,8 @@ impl Operator {
         let is_old = cell.features.has(Feature::Upgrade);
         let level = if is_old { OLD_LEVEL } else { FeatureLevel::NEWEST };
         cell.require(SYSTEM, CommandBody::FoundCell { bootstrap, level })?;
-        // Objects of the first second count as older than the cell's incarnation.
+        // Advance the clock, because objects created in the first second count as older than the
+        // cell's incarnation.
         cell.now += 1000;
         let clusters = if cell.features.has(Feature::Clusters) { cell.rng.within(2..4) } else { 1 };
         (0..clusters).try_for_each(|_| topology::add_cluster(cell))?;
@@ -271,7 +272,7 @@ impl Operator {
         cell.require(SYSTEM, CommandBody::SetFailoverClusters { cluster, clusters })
     }
 
-    /// Removes a dead host if the cell allows it, or else adds one.
+    /// Removes a dead host if the cell allows it, or else adds a new host.
     fn change_hosts(&mut self, cell: &mut Cell) -> Result<(), Violation> {
         cell.history.set(Feature::HostChanges, true);
         if let Some(host) = cell.pick(cell.outages.dead_hosts.clone())
@@ -284,7 +285,7 @@ impl Operator {
         cluster.map_or(Ok(()), |cluster| topology::add_host(cell, cluster))
     }
 
-    /// Adds a cluster, or retires one that runs nothing.
+    /// Removes a cluster that runs nothing, or else adds a new cluster.
     fn change_clusters(&mut self, cell: &mut Cell) -> Result<(), Violation> {
         cell.history.set(Feature::ClusterChanges, true);
         let fleet = Arc::clone(&cell.fleet);

@@ -5,7 +5,7 @@ use crate::simulation::many::in_parallel;
 use crate::simulation::tests::{Paper, STEPS, first_seed, tell};
 use berth_wire::planted::{self, Bug};
 
-/// Each bug, and how the violation that it must cause begins.
+/// Each injected bug, with the prefix of the violation that it must cause.
 const PLANTED: [(Bug, &str); 5] = [
     (Bug::FailoverStaysHome, "progress"),
     (Bug::HomeClusterPinned, "agreement"),
@@ -13,7 +13,7 @@ const PLANTED: [(Bug, &str); 5] = [
     (Bug::ReservationPins, "reservation"),
     (Bug::ViolationBlocksMoves, "violated rule"),
 ];
-/// A bug that this many seeds do not find counts as missed.
+/// Maximum number of seeds tried before an injected bug counts as missed.
 const SEEDS_MAX: u64 = 3000;
 const CHECKS: usize = 18;
 

@@ -20,7 +20,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 pub const GPU: &str = "gpu";
-/// A label of some hosts.
+/// A label that a random subset of the hosts has.
 pub const FAST: (&str, &str) = ("tier", "fast");
 pub const SSD: &str = "ssd";
 
@@ -44,7 +44,7 @@ pub fn add_host(cell: &mut Cell, cluster: ClusterId) -> Result<(), Violation> {
     let mut facts = HostFacts { cluster: cluster_name.clone(), ..host_facts(cell, &name) };
 
     let has_local = cell.features.has(Feature::LocalDatastores);
-    // Some clusters have no datastore of their own.
+    // With local datastores, some clusters have no shared datastore of their own.
     let has_shared = !has_local || !cluster.as_bytes()[0].is_multiple_of(4);
     let datastores = [
         (cell.features.has(Feature::CommonDatastore), [1; 16], "common".to_owned(), 100),

@@ -20,7 +20,7 @@ use std::sync::Arc;
 
 pub const TENANTS: [EndpointId; 2] =
     [EndpointId::from_bytes([1; 16]), EndpointId::from_bytes([2; 16])];
-/// A label of reservations: `reservation` or `gang`.
+/// Label that records how a reservation was made: `reservation` or `gang`.
 pub const ORIGIN: &str = "origin";
 const APPS: [&str; 2] = ["db", "web"];
 const HA_LABELS: [(&str, &str); 6] = [
@@ -32,7 +32,7 @@ const HA_LABELS: [(&str, &str); 6] = [
     ("berth.ha.move", "never"),
 ];
 
-/// True for some of the requests of a seed that has the feature.
+/// Returns true with this probability if the seed has `feature` enabled.
 fn uses(cell: &mut Cell, feature: Feature, permille: u32) -> bool {
     cell.features.has(feature) && cell.rng.permille(permille)
 }
@@ -52,7 +52,7 @@ pub fn placement_spec(cell: &mut Cell) -> PlacementSpec {
         disk: Bytes::gib(1),
         ..Demand::default()
     };
-    // The pins of one request agree with each other.
+    // Derive all pins of a request from one host, so that they are consistent.
     if let Some(host) = cell.pick(fleet.hosts()) {
         demand.host = uses(cell, Feature::HostPin, 150).then_some(host.id);
         demand.cluster = uses(cell, Feature::ClusterPin, 250).then_some(host.cluster);
@@ -77,7 +77,8 @@ pub fn placement_spec(cell: &mut Cell) -> PlacementSpec {
     PlacementSpec { demand, labels: labels.map(|(k, v)| (k.to_owned(), v.to_owned())).collect() }
 }
 
-/// A container VM with this demand and these labels. It may get a new volume, or a shared one.
+/// Returns a container VM with this demand and these labels. It may get a new volume or a shared
+/// volume.
 pub fn container(
     cell: &mut Cell,
     owner: EndpointId,
@@ -97,7 +98,8 @@ pub fn container(
     Ok(NewContainer { id, name, spec, labels: BTreeMap::new(), reservation: None })
 }
 
-/// `None` if the cell refuses to create it.
+/// Returns a new volume, or an existing shared volume. Returns `None` if the cell refuses to create
+/// the volume.
 fn volume(
     cell: &mut Cell,
     owner: EndpointId,
@@ -145,7 +147,7 @@ fn mount(volume: VolumeId) -> String {
     Mount::Volume(mount).text()
 }
 
-/// `None` if the seed has no kind of rule.
+/// Returns a random rule, or `None` if the seed has no kind of rule enabled.
 pub fn rule(cell: &mut Cell) -> Option<NewRule> {
     let features = cell.features;
     let scopes = [
@@ -189,7 +191,7 @@ pub fn rule(cell: &mut Cell) -> Option<NewRule> {
 
 fn selector(cell: &mut Cell) -> Selector {
     let terms = match cell.rng.within(0..10) as usize {
-        // File servers match this one too.
+        // The empty selector also matches file servers.
         0 => Vec::new(),
         1 => vec![Term::Exists("app".to_owned())],
         draw => vec![Term::In("app".to_owned(), [APPS[usize::from(draw > 6)].to_owned()].into())],

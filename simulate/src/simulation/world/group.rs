@@ -1,8 +1,9 @@
-//! Who looks after the group of replicas: operators who add, remove, replace and give up, as
-//! docs/replicas.md tells them, and ask again until it is done.
+//! Simulated operators of the Raft group. They add, remove, replace and abandon replicas as
+//! docs/replicas.md describes, and retry each change until it completes.
 //!
-//! Guarantees: one change at a time; a machine whose disk is gone is replaced; nobody takes a disk away
-//! that the group cannot do without. What is granted, and what follows, the shipped group decides.
+//! Guarantees: only one change is in progress at a time. A machine that has lost its disk is
+//! replaced. No disk is removed if the group needs it for a majority. The production Raft code
+//! decides whether a change is accepted, and carries it out.
 
 use super::{Event, FOUNDERS, SchedulerSlot, World};
 use crate::simulation::drive::Drive;
@@ -12,26 +13,26 @@ use crate::simulation::time::{MILLISECOND, Micros, SECOND};
 use berth_raft::stepped::PendingChange;
 use berth_raft::{FormerRole, GroupError, Members, MembershipChange, ReplicaId};
 
-/// A question without an answer is asked again after that.
+/// Timeout after which an unanswered change request is sent again.
 const CHANGE_TIMEOUT: Micros = SECOND;
-/// More replicas than this are not wanted.
+/// Operators never grow the group beyond this number of voters.
 const VOTERS_MAX: usize = 5;
 
 pub struct Operators {
     task: Option<Task>,
-    /// Never used.
+    /// The lowest replica ID that has never been used.
     next_id: ReplicaId,
-    /// They will look again by themselves.
+    /// Whether an `Event::Operators` is already scheduled.
     looks: bool,
-    /// Changes that came to their end.
+    /// Number of completed changes.
     pub done: u64,
 }
 
 struct Task {
     change: MembershipChange,
-    /// Whom they asked, and until when they wait.
+    /// The outstanding request: the replica that received it, its pending result, and its deadline.
     asking: Option<(ReplicaId, PendingChange, Micros)>,
-    /// It was taken on, or may have been.
+    /// Whether the group has accepted the change, or may have.
     begun: bool,
 }
 
@@ -40,7 +41,7 @@ impl Operators {
         Self { task: None, next_id: FOUNDERS + 1, looks: false, done: 0 }
     }
 
-    /// Whether they are about to take a replica out of the group.
+    /// Returns whether the pending change removes a replica from the group.
     pub fn take_away(&self) -> bool {
         self.task.as_ref().is_some_and(|task| match task.change {
             MembershipChange::Remove { .. } | MembershipChange::Replace { .. } => true,
@@ -54,7 +55,7 @@ impl World {
         self.witness.truth().group.newest().cloned().unwrap_or_default()
     }
 
-    /// Wants the group changed in some way, if nothing else is going on with it.
+    /// Starts a random membership change, unless a change is already in progress.
     pub fn change_group(&mut self) {
         self.tidy_group();
         let members = self.newest_members();
@@ -75,20 +76,22 @@ impl World {
         self.want(change);
     }
 
-    /// Takes a machine's disk, if the group can do without; it is replaced.
+    /// Destroys a replica's disk if the group can tolerate that. The replica is then replaced.
     pub fn lose_disk(&mut self, replica: ReplicaId) {
         if self.can_lose_disk(replica, &self.newest_members()) {
             self.give_up(replica);
         }
     }
 
-    /// Puts an empty disk in the place of a replica's, if the group can do without, and starts it on that
-    /// under its old number, as docs/replicas.md warns of.
+    /// Restarts a replica with an empty disk under its old ID, if the group can tolerate that.
+    /// docs/replicas.md warns against this mistake.
     pub fn empty_disk(&mut self, replica: ReplicaId) {
         let members = self.newest_members();
-        // A founder knows the founders alone; another of them has to tell it who came later.
+        // A founder is configured with only the other founders, so it needs one of them to learn
+        // the later members.
         let is_alone = replica <= FOUNDERS && members.voters.range(..=FOUNDERS).count() < 2;
-        // Two founders with empty disks are a new cell to each other, even if one was removed from this one.
+        // Two founders with empty disks would bootstrap a new cell together, even if one of them
+        // was removed from this cell.
         let is_removed_empty = |id| !members.voters.contains(&id) && self.is_emptied(id);
         let founds_anew = replica <= FOUNDERS && (1..=FOUNDERS).any(is_removed_empty);
         if is_alone || founds_anew || !self.can_lose_disk(replica, &members) {
@@ -110,8 +113,8 @@ impl World {
         self.seats.get(&replica).is_some_and(|seat| seat.emptied)
     }
 
-    /// A replica found out that it had another disk before, and ended. Some are started again before an
-    /// operator looks.
+    /// Handles a replica that exited because it detected the loss of its log. It is sometimes
+    /// restarted before an operator replaces it.
     pub(super) fn bootstrap_empty(&mut self, replica: ReplicaId) {
         if !self.calm && self.dice.permille(500) {
             self.crash(replica, 0);
@@ -120,7 +123,8 @@ impl World {
         }
     }
 
-    /// A machine never starts again. It is replaced, at once if nobody changes the group.
+    /// Marks a machine as lost for good. Its replacement starts immediately, unless another change
+    /// is in progress.
     fn give_up(&mut self, replica: ReplicaId) {
         self.end(replica, 0);
         if let Some(seat) = self.seats.get_mut(&replica) {
@@ -129,16 +133,17 @@ impl World {
         self.tidy_group();
     }
 
-    /// Whether the disks of the others are enough to go on with.
+    /// Returns whether the other voters' disks are enough for the group to continue.
     fn can_lose_disk(&self, replica: ReplicaId, members: &Members) -> bool {
         let others = members.voters.iter().filter(|id| **id != replica).count();
         let is_spare = others > members.voters.len() / 2 && members.voters.contains(&replica);
         self.operators.task.is_none() && is_spare && self.can_spare(replica, members)
     }
 
-    /// Whether all others run and know the group as it is. One that was away while others came and
-    /// went lets in only those that it remembers, so operators look before they take the next. One that
-    /// was told nothing yet does not count, nor one whose disk was emptied and that does not know all again.
+    /// Returns whether all other voters are running and have the current membership. A replica that
+    /// missed membership changes accepts only the peers that it remembers, so operators check this
+    /// before removing another replica. A replica does not count if it has applied nothing yet, or
+    /// if its disk was wiped and it has not caught up.
     fn can_spare(&self, replica: ReplicaId, members: &Members) -> bool {
         let last = self.witness.truth().last_index();
         let knows = |seat: &SchedulerSlot| {
@@ -151,7 +156,7 @@ impl World {
         is_settled(members) && others.all(|id| self.seats.get(id).is_some_and(knows))
     }
 
-    /// Hands the leadership over; nobody waits for it.
+    /// Requests a leadership transfer without waiting for the result.
     pub fn transfer(&mut self, to: ReplicaId) {
         let up: Vec<ReplicaId> = self.up().collect();
         let Some(asked) = self.dice.pick(&up).copied() else { return };
@@ -166,7 +171,8 @@ impl World {
         MembershipChange::Replace { old, new, address: fixture::address(new) }
     }
 
-    /// A new machine with an empty disk, which waits to be called.
+    /// Starts a new machine with an empty disk, which waits to be added to the group. Returns its
+    /// replica ID.
     fn newcomer(&mut self) -> ReplicaId {
         let members = self.newest_members();
         let mut free = members.removed.iter().filter(|(_, past)| **past == FormerRole::Learner);
@@ -191,7 +197,7 @@ impl World {
         }
     }
 
-    /// Whether nobody has anything left to do for the group.
+    /// Returns a description of any unfinished work on the group, or `None` if there is none.
     pub fn group_trouble(&self) -> Option<String> {
         if let Some(task) = &self.operators.task {
             return Some(format!("{:?} is not complete", task.change));
@@ -204,7 +210,8 @@ impl World {
         stray.map(|id| format!("replica {id} runs and is not in the group"))
     }
 
-    /// Goes on with the present task, or finds one.
+    /// Advances the current membership change, and schedules another check if a change is still
+    /// pending.
     pub fn look_after_group(&mut self) {
         self.operators.looks = false;
         if let Some(task) = self.operators.task.take() {
@@ -216,8 +223,8 @@ impl World {
         }
     }
 
-    /// Ends machines that have no place in the group and will never hear of it, and finds out what
-    /// the group is missing.
+    /// Shuts down non-member machines that will never learn of their removal, and starts any change
+    /// needed to repair the group.
     pub fn tidy_group(&mut self) {
         if self.operators.task.is_some() {
             return;
@@ -228,7 +235,7 @@ impl World {
                 let known = process.replica.members();
                 known.addresses.keys().any(|peer| peer != *id && members.contains(*peer))
             };
-            // One that is down may still hear when it is back.
+            // A replica that is down may still learn of its removal when it restarts.
             let waits = seat.process.as_ref().is_none_or(hears);
             !members.contains(**id) && (seat.lost || !waits)
         };
@@ -248,7 +255,7 @@ impl World {
         }
     }
 
-    /// A replica ended because it is not in the group any more.
+    /// Handles a replica that exited because it was removed from the group.
     pub(super) fn dismissed(&mut self, replica: ReplicaId) {
         let members = self.newest_members();
         if members.voters.contains(&replica) {
@@ -263,7 +270,7 @@ impl World {
             }
             MembershipChange::Remove { .. } | MembershipChange::Transfer { .. } => false,
         });
-        // The replica is being added again, and a peer that does not know this sent it a removal
+        // The replica is being added again, and a peer with a stale membership sent it a removal
         // notice.
         if comes || !members.removed.contains_key(&replica) {
             self.seat(replica);
@@ -280,7 +287,8 @@ impl World {
         if let Some((asked, mut asking, until)) = task.asking.take() {
             match asking.outcome() {
                 Some(Ok(_)) => task.begun = true,
-                // What was refused at once was never begun; else it must be seen to its end.
+                // A change that was refused before it started can be dropped. Any other change must
+                // be driven to completion.
                 Some(Err(GroupError::Refused(refusal))) if !task.begun => {
                     self.trace.line(self.now, || format!("refused: {refusal}"));
                     return self.tidy_group();
@@ -290,7 +298,7 @@ impl World {
                 None => task.begun = true,
             }
         }
-        // Who comes may be given up as long as it has no vote.
+        // Occasionally abandon a joining replica, which is allowed until it becomes a voter.
         if let Some(joining) = members.joining
             && !self.calm
             && self.dice.permille(30)
@@ -311,7 +319,7 @@ impl World {
     }
 }
 
-/// Nothing is under way.
+/// Returns whether no membership change is in progress.
 fn is_settled(members: &Members) -> bool {
     members.learners.is_empty() && members.outgoing.is_empty() && !members.voters.is_empty()
 }

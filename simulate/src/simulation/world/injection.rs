@@ -9,7 +9,7 @@ use crate::simulation::time::{CLOCK_NEAR_MS, MILLISECOND, SECOND};
 use berth_model::CommandBody;
 
 impl World {
-    /// Lets a fault happen, and files the next.
+    /// Injects a fault, and schedules the next random fault.
     pub fn befall(&mut self, fault: Fault) {
         let mends = matches!(
             fault,
@@ -25,7 +25,7 @@ impl World {
         if !follows {
             self.faults.count += 1;
             let next = self.next_fault();
-            // One seldom comes alone.
+            // Faults often occur in bursts.
             let longest = if self.dice.permille(400) { 50 * MILLISECOND } else { SECOND };
             let pause = self.dice.within(MILLISECOND..longest);
             self.file(self.now + pause, Event::Fault(next));
@@ -38,7 +38,7 @@ impl World {
         self.faults.draw(&Targets { replicas, leader }, &mut self.dice)
     }
 
-    /// One that leads, or has yet to hear that another does.
+    /// Returns a replica that considers itself the leader, even if it has been replaced.
     pub(super) fn leader(&self) -> Option<u64> {
         let leads = |seat: &SchedulerSlot| seat.process.as_ref().is_some_and(Scheduler::leads);
         self.seats.iter().find(|(_, seat)| leads(seat)).map(|(id, _)| *id)
@@ -51,7 +51,7 @@ impl World {
             Fault::Blackout { written } => {
                 let all: Vec<u64> = self.seats.keys().copied().collect();
                 all.into_iter().for_each(|replica| self.crash(replica, written));
-                // Also where a process had ended before.
+                // Also cut the power of machines whose process had already exited.
                 self.seats.values().for_each(|seat| seat.drive.lose_power());
             }
             Fault::Pause { replica, time } => {
@@ -117,7 +117,8 @@ impl World {
                 }
             }
             Fault::ClockJump { replica, off_ms } => {
-                // Where most clocks are wrong, the cell's time is.
+                // Allow only one clock to be far off, because a majority of wrong clocks would
+                // determine the cell's time.
                 let mut others = self.seats.iter().filter(|(id, _)| **id != replica);
                 let alone = others.all(|(_, seat)| seat.clock.is_trusted(now));
                 let alone = alone && !self.may_have_one_voter();
@@ -191,9 +192,11 @@ impl World {
         }
     }
 
-    /// A link that lost something is made anew: what was passed on over it is in doubt.
+    /// Ends all network faults. A link that lost packets is reconnected, so requests forwarded over
+    /// it have an unknown outcome.
     fn end_fault(&mut self) {
-        // It was silent one way at least, and each end waits for the other.
+        // Close both directions, because each end times out on a link that was cut in either
+        // direction.
         for (from, to) in std::mem::take(&mut self.network.cut) {
             self.file(self.now, Event::Link { way: (from, to), up: false });
             self.file(self.now, Event::Link { way: (to, from), up: false });
@@ -201,7 +204,7 @@ impl World {
         self.network.heal();
     }
 
-    /// Through whichever replica is up.
+    /// Sends an operator's command through a random running replica.
     pub fn operate(&mut self, body: CommandBody) {
         let up: Vec<u64> = self.up().collect();
         let Some(replica) = self.dice.pick(&up).copied() else { return };
@@ -212,7 +215,7 @@ impl World {
         }
     }
 
-    /// All faults end, and whatever ended starts again.
+    /// Ends all faults and starts the calm phase.
     pub fn calm_down(&mut self) {
         self.trace.line(self.now, || "fault injection ended".to_owned());
         self.calm = true;

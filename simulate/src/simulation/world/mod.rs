@@ -26,25 +26,26 @@ use group::Operators;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
-/// Replicas that found the group, numbered from 1.
+/// Number of replicas that bootstrap the group, numbered from 1.
 pub const FOUNDERS: u64 = 3;
 const CLIENTS: usize = 8;
-/// Clocks that are about right, and run at their own pace, differ by less.
+/// Limit on how far the cell's time may be ahead of the correct clocks. Their drift stays below
+/// this limit.
 const STAMP_AHEAD_MS: u64 = 600_000;
 
-/// What will happen. `life` is that of the process that it was meant for.
+/// A scheduled event. `instance` identifies the process that the event is addressed to.
 pub enum Event {
     /// A replica's turn.
     Turn {
         replica: u64,
         life: u32,
     },
-    /// Its disk has done what waits first.
+    /// The replica's disk finishes its oldest pending write.
     Written {
         replica: u64,
         life: u32,
     },
-    /// Work beside the loop is done.
+    /// The replica's background work, such as encoding a snapshot, finishes.
     Aside {
         replica: u64,
         life: u32,
@@ -54,16 +55,16 @@ pub enum Event {
         life: u32,
         letter: Box<SteppedPacket>,
     },
-    /// A process that ended starts again.
+    /// A replica's process starts or restarts.
     Start {
         replica: u64,
     },
-    /// The first dials the second, or its link there breaks.
+    /// The first replica of `path` connects to the second, or its link to the second breaks.
     Link {
         way: ReplicaPath,
         up: bool,
     },
-    /// The group's operators check it again.
+    /// The operators check the progress of their membership change.
     Operators,
     Beat {
         host: usize,
@@ -92,27 +93,28 @@ pub enum Event {
     Fault(Fault),
 }
 
-/// A machine for a scheduler, which may or may not be running.
+/// A scheduler's machine, whose process may or may not be running.
 pub struct SchedulerSlot {
     pub clock: Clock,
     pub drive: Drive,
     pub life: u32,
     pub process: Option<Scheduler>,
-    /// Its disk is gone: it never starts again.
+    /// Whether the machine is lost for good, so that it never starts again.
     pub lost: bool,
-    /// Its disk was replaced by an empty one: it knows what it was told since.
+    /// Whether the disk was replaced by an empty disk, so that the replica has only the data
+    /// received since.
     pub emptied: bool,
-    /// It does nothing until then.
+    /// The process is suspended until this time.
     pub paused_until: Micros,
-    /// Longest time of one write.
+    /// Maximum duration of one disk write.
     pub write_time: Micros,
     next_turn: Micros,
     writing: bool,
-    /// Whom it dials at the moment.
+    /// The replicas to which a connection attempt is in progress.
     dialling: BTreeSet<u64>,
 }
 
-/// See the module.
+/// The state of one group simulation.
 pub struct World {
     seed: u64,
     pub now: Micros,
@@ -121,25 +123,25 @@ pub struct World {
     pub network: Network,
     pub hosts: Vec<Host>,
     pub datastore: Datastore,
-    /// Hosts whose messages go nowhere.
+    /// For each host, whether its messages are dropped.
     pub unplugged: Vec<bool>,
     pub clients: Clients,
     pub witness: LogOracle,
     pub faults: Faults,
     pub operators: Operators,
-    /// No more faults, and nobody wants anything new.
+    /// Whether the calm phase has started, with no more faults and no new client requests.
     pub calm: bool,
     pub trace: Trace,
     agenda: BTreeMap<(Micros, u64), Event>,
     filed: u64,
     lives: u32,
     dialled: u64,
-    /// When the last message of each session arrives, for links keep their order.
+    /// Arrival time of the last message per session and direction, used to keep messages in order.
     arrivals: BTreeMap<(u64, bool), Micros>,
-    /// What came to sessions whose process was paused, in order.
+    /// Messages queued for sessions whose scheduler is suspended, in arrival order.
     unheard: BTreeMap<(u64, u64), Vec<(usize, FromNode)>>,
     metrics: Metrics,
-    /// Any instant: only differences to it are ever looked at.
+    /// An arbitrary base instant. Only differences from it are used.
     origin: Instant,
 }
 
@@ -187,7 +189,7 @@ impl World {
         self.agenda.insert((at.max(self.now), self.filed), event);
     }
 
-    /// Lets the next thing happen.
+    /// Processes the next event.
     pub fn step(&mut self) {
         let Some(((at, _), event)) = self.agenda.pop_first() else { return };
         self.now = at;
@@ -199,9 +201,9 @@ impl World {
         self.check_cell_time();
     }
 
-    /// One clock that is hours ahead must not advance the cell's time, or all timeouts would expire
-    /// at once. A group of one has no other clock, so its clock is corrected, also before the group
-    /// shrinks to one.
+    /// Checks that one clock that is hours ahead does not advance the cell's time, which would
+    /// expire all timeouts at once. A group with one voter has no other clock to compare with, so
+    /// clocks are corrected when the group has one voter or is about to.
     fn check_cell_time(&mut self) {
         if self.may_have_one_voter() {
             self.seats.values_mut().for_each(|seat| seat.clock.set_right(self.now));
@@ -219,7 +221,7 @@ impl World {
         }
     }
 
-    /// Whether one voter is all there is, or will be by what is wanted.
+    /// Returns whether the group has a single voter, or will after the pending membership change.
     pub fn may_have_one_voter(&self) -> bool {
         let voters = self.witness.truth().group.newest().map_or(0, |members| members.voters.len());
         voters == 1 || voters == 2 && self.operators.take_away()
@@ -276,7 +278,7 @@ impl World {
         self.seats.get(&replica).is_some_and(|seat| seat.life == life && seat.process.is_some())
     }
 
-    /// Sees to it that the replica has a turn by then.
+    /// Ensures that the replica gets a turn at time `at`, or when it resumes if it is suspended.
     pub fn wake(&mut self, replica: u64, at: Micros) {
         let Some(seat) = self.seats.get_mut(&replica) else { return };
         let (at, life) = (at.max(self.now).max(seat.paused_until), seat.life);

@@ -1,4 +1,4 @@
-//! What goes between schedulers and hosts, and what happens on hosts.
+//! Delivers messages between schedulers and hosts, and drives the hosts.
 
 use super::{Event, World};
 use crate::simulation::false_reports;
@@ -8,7 +8,7 @@ use crate::simulation::time::{MILLISECOND, Micros, SECOND};
 use berth_model::session::FromNode;
 use berth_model::{CommandBody, Report, Volume, VolumeState};
 
-/// How far apart the threads of a process may wake that stood still.
+/// Maximum skew between the wake-up times of a suspended process's threads.
 const THREADS_APART: Micros = 2 * MILLISECOND;
 
 impl World {
@@ -32,7 +32,7 @@ impl World {
         let Some(resumed) = self.seats.get(&session.0).map(|seat| seat.paused_until) else {
             return;
         };
-        // What came over one link keeps its order.
+        // Messages on one link keep their order, so queue behind any waiting message.
         let waiting = self.unheard.get_mut(&session);
         if resumed > self.now + THREADS_APART || waiting.is_some() {
             match waiting {
@@ -47,13 +47,15 @@ impl World {
         self.heard_node(host, session, message);
     }
 
-    /// Its threads wake in any order: this session's may be ahead of the replica's.
+    /// Schedules the wake-up of a session's thread. Threads resume in any order, so it may run
+    /// before the replica's thread.
     fn thaw_later(&mut self, session: (u64, u64), resumed: Micros) {
         let heard = resumed - self.dice.within(0..THREADS_APART);
         self.file(heard, Event::Thaw { session });
     }
 
-    /// A session's thread was paused with its process, and may be awake.
+    /// Delivers a session's queued messages if its suspended process has resumed, or else waits
+    /// again.
     pub(super) fn thaw(&mut self, session: (u64, u64)) {
         let resumed = self.seats.get(&session.0).map_or(0, |seat| seat.paused_until);
         if resumed > self.now + THREADS_APART {
@@ -79,7 +81,7 @@ impl World {
         self.file(self.now + SECOND, Event::Beat { host });
         let mut output = NodeOutput::default();
         let (dialled, seats) = (&mut self.dialled, &self.seats);
-        // Nodes are told of new schedulers as they come, and go through them in turn.
+        // Nodes always know the current schedulers, and try them round-robin.
         let dial = |wanted: u64| {
             *dialled += 1;
             let next = seats.range(wanted..).chain(seats).next();
@@ -95,7 +97,8 @@ impl World {
         }
     }
 
-    /// A scheduler that leads has a node delete the disks of volumes that were removed, and tells the cell.
+    /// Simulates the leader having a node delete the disks of removed volumes, and reports each
+    /// deletion to the cell.
     fn delete_volumes(&mut self) {
         let Some(replica) = self.leader() else { return };
         let Some(seat) = self.seats.get_mut(&replica).filter(|seat| seat.paused_until <= self.now)
@@ -115,14 +118,15 @@ impl World {
         }
     }
 
-    /// Says something untrue, on this session or on the one before.
+    /// Sends a false report on the host's current or previous session.
     fn send_false_report(&mut self, host: usize) {
         let (fleet, liar) = (self.witness.truth().fleet.clone(), &self.hosts[host]);
         let before = liar.session_before.filter(|_| self.dice.permille(200));
         let Some(session) = before.or(liar.session) else { return };
         let Some(fact) = false_reports::false_report(liar, &fleet, &mut self.dice) else { return };
         self.trace.line(self.now, || format!("host {host} sends a false report: {fact:?}"));
-        // A number that settles none of its true reports.
+        // Use sequence number 0, so that the acknowledgement covers none of the host's true
+        // reports.
         let message = FromNode::Report(Report { last: 0, facts: vec![fact] });
         if let Some(at) = self.arrival(host, session.1, false) {
             self.file(at, Event::ToScheduler { host, session, message });
@@ -158,7 +162,8 @@ impl World {
         }
     }
 
-    /// When a message of this session arrives; a link that lost one delivers no other.
+    /// Returns the arrival time of a message on this session, or `None` if it is lost. After one
+    /// loss, the link delivers nothing more.
     fn arrival(&mut self, host: usize, session: u64, to_node: bool) -> Option<Micros> {
         let delay = self.dice.within(100..2 * MILLISECOND + self.hosts[host].slow);
         let last = self.arrivals.entry((session, to_node)).or_default();

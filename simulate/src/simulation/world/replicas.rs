@@ -1,4 +1,4 @@
-//! Schedulers: machines that they run on, their turns, letters, links and disks.
+//! Drives the schedulers: their machines, turns, packets, links and disks.
 
 use super::{Event, SchedulerSlot, World};
 use crate::simulation::drive::Drive;
@@ -11,7 +11,7 @@ use berth_raft::stepped::{SteppedExit, SteppedPacket};
 use std::collections::BTreeSet;
 
 impl World {
-    /// A machine for a scheduler that never was; it starts at once.
+    /// Creates a machine for a new scheduler, and starts it immediately.
     pub fn seat(&mut self, replica: u64) {
         let seat = SchedulerSlot {
             clock: Clock::new(self.origin, self.dice.within(950..1051)),
@@ -19,7 +19,7 @@ impl World {
             life: self.next_life(),
             process: None,
             lost: false,
-            // Its number may have been another machine's, which the group has not given up yet.
+            // The ID may still belong to an earlier machine that the group has not removed yet.
             emptied: self.newest_members().contains(replica),
             paused_until: 0,
             write_time: 2 * MILLISECOND,
@@ -31,7 +31,8 @@ impl World {
         self.file(self.now, Event::Start { replica });
     }
 
-    /// Nothing that was meant for an earlier process reaches a later one.
+    /// Returns a new process instance number, so that events for an earlier process never reach a
+    /// later process.
     fn next_life(&mut self) -> u32 {
         self.lives += 1;
         self.lives
@@ -56,7 +57,7 @@ impl World {
                 self.trace.line(self.now, || format!("replica {replica} starts"));
                 self.wake(replica, self.now);
             }
-            // It will, when there is room again.
+            // The disk is full or failing, so retry later.
             Err(error) if seat.drive.has_failed() => {
                 seat.drive.end(&mut self.dice, || ());
                 self.trace.line(self.now, || format!("replica {replica} cannot start: {error}"));
@@ -68,8 +69,8 @@ impl World {
         }
     }
 
-    /// The listener accepts the connection or refuses it with a reason. A failed attempt is
-    /// retried.
+    /// Connects one replica to another. The listener accepts the connection or refuses it with a
+    /// reason. A failed attempt is retried.
     pub(super) fn dial(&mut self, (from, to): ReplicaPath) {
         let Some(seat) = self.seats.get_mut(&from) else { return };
         seat.dialling.remove(&to);
@@ -113,7 +114,8 @@ impl World {
         }
     }
 
-    /// Letters go out, and the disk begins with what waits.
+    /// Sends the replica's outgoing packets, and schedules its pending writes, connections and
+    /// background work.
     fn post(&mut self, replica: u64) {
         let Some(seat) = self.seats.get_mut(&replica) else { return };
         let (life, Some(process)) = (seat.life, &mut seat.process) else { return };
@@ -166,7 +168,7 @@ impl World {
         }
     }
 
-    /// The process ended by itself: after a failed write it should, otherwise it should not.
+    /// Handles a process that exited by itself. An unexpected reason is reported as a violation.
     fn ended(&mut self, replica: u64, ended: &SteppedExit) {
         match ended {
             SteppedExit::LogFailed(_) => self.crash(replica, 0),
@@ -188,8 +190,8 @@ impl World {
         self.seats.get(&replica).is_some_and(|seat| seat.drive.has_failed())
     }
 
-    /// The process is gone, and comes back. Of what it was writing, the first `written` are on disk
-    /// all the same.
+    /// Kills a replica's process and schedules its restart. The first `written` pending writes
+    /// still reach the disk.
     pub fn crash(&mut self, replica: u64, written: u64) {
         if self.end(replica, written) {
             let back = self.now + self.dice.within(100 * MILLISECOND..4 * SECOND);
@@ -197,7 +199,7 @@ impl World {
         }
     }
 
-    /// The process is gone. False if there was none.
+    /// Kills a replica's process. Returns false if it was not running.
     pub fn end(&mut self, replica: u64, written: u64) -> bool {
         let life = self.next_life();
         let Some(seat) = self.seats.get_mut(&replica) else { return false };
@@ -208,7 +210,7 @@ impl World {
             }
         }
         let (under_way, moment) = (self.dice.within(0..3), seat.clock.at(self.now));
-        // It fails if the end comes on the way.
+        // The interrupted work may fail, because the crash can happen in the middle of it.
         seat.drive.end(&mut self.dice, || match under_way {
             0 if seat.drive.has_log() => drop(process.replica.write()),
             1 => process.replica.work_aside(),
@@ -236,7 +238,8 @@ impl World {
             process.replica.deliver(from, letter);
             self.wake(to, self.now + 20);
         }
-        // The one moment at which a replica has much to lose, and too short for faults to meet it.
+        // Installing a snapshot is the riskiest moment for a replica, and too short for random
+        // faults to hit.
         if installs && !self.calm && self.dice.permille(200) {
             self.crash(to, 0);
         }

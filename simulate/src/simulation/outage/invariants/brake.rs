@@ -14,7 +14,8 @@ use berth_scheduler::Fleet;
 
 const WINDOW_MS: Millis = 60_000;
 
-/// When an operator last released it, and so took what follows upon themselves.
+/// The time at which an operator last released the brake, and thereby accepted any fencing that
+/// follows.
 pub type Memory = Option<Millis>;
 
 pub fn check(step: &Step<'_>, released: &mut Memory, around: &OutageContext) -> Option<String> {

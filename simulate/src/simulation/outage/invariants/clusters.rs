@@ -97,7 +97,7 @@ fn against_policy(step: &Step<'_>, vm: &ContainerVm) -> Option<&'static str> {
     (!is_allowed).then_some("failed over to a cluster that the policy excludes")
 }
 
-/// The cluster of the failed host, while the container VM is failing over.
+/// Returns the cluster of the failed host, if the container VM is failing over.
 fn lost_in(fleet: &Fleet, vm: &ContainerVm) -> Option<ClusterId> {
     fleet.casualty(vm.id).map(|(incident, _)| cluster_of(fleet, incident.host))
 }

@@ -1,9 +1,9 @@
 //! After the faults, every container VM that should run is running or reports that it has no
-//! placement, and nothing else runs. A drained host is empty or reports what blocks it. No rule
-//! stays violated if a move would fix it.
+//! placement, and nothing else runs. A drained host is empty or reports the reason why it is not.
+//! No rule stays violated if a move would fix it.
 //!
-//! A container VM should run, until a client says otherwise, if it has run with `--restart always`
-//! or was lost with its host.
+//! A container VM should run if it has run with `--restart always` or was lost with its host, until
+//! a client stops, starts, restarts or removes it.
 
 use super::super::fixture::SHARES;
 use super::super::run::Machine;
@@ -20,7 +20,7 @@ use berth_scheduler::Fleet;
 use berth_scheduler_core::mobility::{Leaving, Usage, advise, drain_status};
 use std::collections::BTreeSet;
 
-/// Those that should run.
+/// The container VMs that should run.
 pub type Memory = BTreeSet<ContainerId>;
 
 pub fn note(step: &Step<'_>, owed: &mut Memory, around: &OutageContext) {
@@ -32,7 +32,8 @@ pub fn note(step: &Step<'_>, owed: &mut Memory, around: &OutageContext) {
         owed.remove(id);
     }
     for (id, _) in step.after.containers_changed(step.before) {
-        // One whose volume another may take is owed nothing.
+        // A VM that shares its volume is not required to run, because another VM may take the
+        // volume.
         let Some(vm) = step.after.container(id).filter(|vm| !is_shared(vm)) else {
             continue;
         };
@@ -42,7 +43,7 @@ pub fn note(step: &Step<'_>, owed: &mut Memory, around: &OutageContext) {
         let runs = matches!(vm.state, VmState::Running { stop: None, .. });
         let is_up_or_stopped =
             matches!(vm.state, VmState::Running { .. } | VmState::Starting { stop: Some(_), .. });
-        // Its start and its own end may come in one report.
+        // A VM's start and its exit may arrive in the same report.
         let was_starting = step.before.container(id).filter(|_| !is_fenced);
         let has_run = was_starting.is_some_and(|vm| matches!(vm.state, VmState::Starting { .. }))
             && matches!(vm.state, VmState::Exited { started_at: Some(_), .. });
@@ -55,7 +56,8 @@ pub fn note(step: &Step<'_>, owed: &mut Memory, around: &OutageContext) {
     owed.extend(lost_in_reboot(step, around));
 }
 
-/// Those whose end a host reports, and whose machines it had when it lost its power.
+/// Returns the VMs that should restart because this report ends a run that was executing when its
+/// host lost power.
 fn lost_in_reboot(step: &Step<'_>, around: &OutageContext) -> Vec<ContainerId> {
     let CommandBody::Observe { host, facts } = &step.command.body else { return Vec::new() };
     let lost = facts.iter().filter_map(|fact| {
@@ -77,7 +79,7 @@ fn lost_in_reboot(step: &Step<'_>, around: &OutageContext) -> Vec<ContainerId> {
     lost.filter(should_run).map(|vm| vm.id).collect()
 }
 
-/// What is not as it should be yet.
+/// Returns the reason why the cell has not healed yet, or `None` if it has.
 pub fn unhealed_reason(world: &OutageWorld) -> Option<String> {
     let (fleet, now) = (world.truth.fleet.as_ref(), Timestamp(world.around.now));
     if let Some(incident) = fleet.silences().next() {
@@ -126,7 +128,7 @@ fn is_unsettled(fleet: &Fleet, vm: &ContainerVm, owed: &Memory) -> bool {
             refused.is_none() || has_place(fleet, vm)
         }
         VmState::Created => false,
-        // Its policy tries for as long as the other has the volume.
+        // The restart policy keeps retrying while another VM has the shared volume attached.
         VmState::Exited { .. } if is_shared(vm) && fleet.containers().any(has_it) => false,
         VmState::Exited { .. } => vm.restarts.due.is_some() || owed.contains(&vm.id),
         VmState::Starting { .. } | VmState::Removing { .. } => true,
@@ -138,7 +140,8 @@ fn is_shared(vm: &ContainerVm) -> bool {
     vm.labels().contains_key(SHARES)
 }
 
-/// Only what an operator would have to change counts, and nothing that passes by itself.
+/// Returns whether a drain is blocked for a reason that only an operator can resolve. Transient
+/// reasons do not count.
 fn says_why(leaving: &Leaving) -> bool {
     let Leaving::Held(Rejection::Immovable { why, .. }) = leaving else { return false };
     matches!(

@@ -1,12 +1,12 @@
-//! The invariants of the outage simulation, one per file. They read what executes from the
-//! simulated VMs, never from the fleet.
+//! The invariants of the outage simulation, one per file. They determine which runs execute from
+//! the simulated VMs, never from the fleet.
 //!
 //! | file | invariant |
 //! |---|---|
 //! | `single_instance` | one run of an exactly-one VM, one writer per volume, increasing epochs |
 //! | `proof` | an exactly-one run is given up only after it ends; overlaps are recorded and ended |
 //! | `rules` | no placement violates a required rule |
-//! | `clusters` | placements obey cluster limits, pins and the failover policy |
+//! | `clusters` | placements respect cluster limits, pins and the failover policy |
 //! | `brake` | nothing moves when many hosts become unresponsive at once |
 //! | `healing` | after the faults, VMs run, drains finish or report why, migrations end |
 
@@ -26,10 +26,10 @@ use super::super::invariants::{capacity, quotas, volumes};
 use super::host::Host;
 use super::world::{CommittedState, OutageContext};
 
-/// The fleet's own check counts everything again, so it has only each so manieth command.
+/// The fleet's own consistency check recounts everything, so it runs only after every Nth command.
 const RECOUNT_EVERY: u64 = 16;
 
-/// What invariants remember from step to step.
+/// State that the invariants keep between steps.
 #[derive(Default)]
 pub struct Memory {
     alone: single_instance::Memory,
@@ -38,7 +38,7 @@ pub struct Memory {
     healing: healing::Memory,
 }
 
-/// Names the first that does not hold.
+/// Checks the invariants after a command, and describes the first violation.
 pub fn after_command(
     step: &Step<'_>,
     memory: &mut Memory,

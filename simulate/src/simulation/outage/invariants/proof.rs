@@ -1,8 +1,10 @@
-//! A run that the fleet has given up may be started elsewhere at any moment. So that of an exactly-one executes no
-//! more, whether or not a lock would keep its successor from its disks.
+//! A run that the fleet has given up may be restarted elsewhere at any moment. So an exactly-one
+//! run must no longer execute once it is given up, even if a lock would keep its successor from its
+//! disks.
 //!
-//! That of an at-least-one may stray on, but only as a casualty of an incident. It ends once its host is in contact
-//! again; and if it overlapped with the next and its node saw it end, the incident says until when.
+//! An at-least-one run may keep executing as a stray, but only as a casualty of an incident. It
+//! must end once its host is in contact again. If it overlapped with its successor and its node
+//! observed its exit, the incident must record when the overlap ended.
 
 use super::super::TICK_MS;
 use super::super::host::{Host, Reach};
@@ -16,19 +18,20 @@ use berth_node_base::clock::Millis;
 use berth_scheduler::Fleet;
 use std::collections::BTreeMap;
 
-/// Longer than messages take, and than a node takes to give a session up.
+/// Time within which a stray run must end once its host is in contact. Exceeds the message delay
+/// and a node's session timeout.
 const CONTACT_MS: Millis = 12_000;
-/// A node that is younger may not have heard its keeper yet.
+/// Minimum node uptime after which the node has certainly received its keeper's stop requests.
 const SETTLED_MS: Millis = 3_000;
 
 pub type Memory = BTreeMap<RunId, Stray>;
 
 #[derive(Default)]
 pub struct Stray {
-    /// For how long its host has been in contact.
+    /// Time for which the run's host has been continuously in contact.
     contact: Millis,
     has_overlapped: bool,
-    /// When it last executed before the eyes of a node.
+    /// The last time at which the run executed under the supervision of a node.
     watched: Millis,
 }
 
@@ -107,7 +110,7 @@ impl Stray {
             .and_then(|node| node.actors.get(&run.id.container))
             .is_some_and(Actor::has_machine)
         {
-            // If the keeper ends it in the next tick, the node finds that in the one after.
+            // If the keeper kills the run in the next tick, the node detects that one tick later.
             self.watched = around.now + TICK_MS;
         }
         let is_led = node.is_some_and(|node| node.assignment.is_some());
@@ -117,7 +120,7 @@ impl Stray {
     }
 }
 
-/// The one by which this run was given up.
+/// Returns the casualty record with which this run was given up.
 fn casualty(fleet: &Fleet, id: RunId) -> Option<&AffectedVm> {
     let mut all =
         fleet.incidents().rev().filter_map(|incident| incident.casualties.get(&id.container));

@@ -1,6 +1,7 @@
-//! No start or restart chooses a host against a required rule, and no migration makes a violation worse. A
-//! migrating container VM counts at both of its ends, and those that leave together count at their targets.
-//! The check counts by brute force, not as the fleet does.
+//! No start or restart chooses a host that violates a required rule, and no migration makes a
+//! violation worse. A migrating container VM counts on both its source and its target, and VMs that
+//! move together count on their targets. The check counts by brute force, independently of the
+//! fleet's code.
 
 use super::super::fixture;
 use super::Step;
@@ -8,7 +9,7 @@ use crate::cell::ENDPOINT;
 use berth_model::{ContainerVm, HostId, RuleKind, RuleSpec, Scope, Strength};
 
 pub fn check(step: &Step<'_>) -> Option<String> {
-    // The rules are those of the first tenant.
+    // Only the first tenant has rules.
     let mut arrivals =
         step.after.containers_of(ENDPOINT).filter_map(|vm| Some((vm, chosen(step, vm)?)));
     arrivals.find_map(|(vm, host)| {
@@ -17,7 +18,8 @@ pub fn check(step: &Step<'_>) -> Option<String> {
         let mut rules = fixture::rules().into_iter().chain(late);
         let rule = rules.find(|rule| {
             let limit = tolerated(step, &rule.spec, vm);
-            // Members of one move are judged in turn, and those that may violate the rule more come later.
+            // VMs that move together are checked in order of their tolerated violations, so VMs
+            // with a higher tolerance are ignored here.
             let is_later = |other: &ContainerVm| {
                 chosen(step, other).is_some() && tolerated(step, &rule.spec, other) > limit
             };
@@ -27,11 +29,11 @@ pub fn check(step: &Step<'_>) -> Option<String> {
     })
 }
 
-/// The host that this command has chosen for it.
+/// Returns the host that this command chose for `vm`, if any.
 pub fn chosen(step: &Step<'_>, vm: &ContainerVm) -> Option<HostId> {
     let (host, _) = vm.state.charged()?;
     if step.before.container(vm.id).is_none_or(|before| before.epoch != vm.epoch) {
-        // The target of a cold migration was chosen when that began.
+        // The target of a cold migration was chosen when the migration started.
         let arrives = step.before.migration_of(vm.id).is_some_and(|it| it.to == host);
         return (!arrives).then_some(host);
     }
@@ -39,12 +41,13 @@ pub fn chosen(step: &Step<'_>, vm: &ContainerVm) -> Option<HostId> {
     step.before.migration_of(vm.id).is_none().then_some(migration.to)
 }
 
-/// The host that it leaves, if it is migrating.
+/// Returns the source host of `vm`, if it is migrating.
 pub fn source_of(step: &Step<'_>, vm: &ContainerVm) -> Option<HostId> {
     step.after.migration_of(vm.id).map(|migration| migration.from)
 }
 
-/// The violations of a migrating container VM at its source, apart from members that are leaving.
+/// Returns the violation count of a migrating container VM on its source host, ignoring VMs that
+/// are also leaving.
 fn tolerated(step: &Step<'_>, rule: &RuleSpec, vm: &ContainerVm) -> usize {
     source_of(step, vm).map_or(0, |from| {
         violations(step, rule, vm, from, &|other| source_of(step, other) == Some(from))
@@ -59,8 +62,8 @@ fn places(step: &Step<'_>, vm: &ContainerVm) -> Vec<HostId> {
     chosen(step, vm).map_or_else(|| ends.into_iter().flatten().collect(), |host| vec![host])
 }
 
-/// Covers only the kinds of rules that this simulation creates. Rules that separate their members do not
-/// count the `ignored` ones.
+/// Counts the violations of `rule` if `vm` were on `host`. Covers only the kinds of rules that this
+/// simulation creates. Anti-affinity rules do not count the `ignored` VMs.
 fn violations(
     step: &Step<'_>,
     rule: &RuleSpec,

@@ -8,7 +8,7 @@ use berth_model::availability::Promise;
 use berth_model::{ContainerId, Epoch};
 use std::collections::BTreeMap;
 
-/// The highest that has executed, of each exactly-one.
+/// The highest epoch that has executed, for each exactly-one container VM.
 pub type Memory = BTreeMap<ContainerId, Epoch>;
 
 pub fn check(hosts: &[Host], highest: &mut Memory) -> Option<String> {

@@ -1,5 +1,6 @@
-//! The invariants on clusters and quotas reject violations. The fleet refuses to commit one, so each
-//! test pairs the result of a valid command with a state that would have forbidden it.
+//! Tests that the cluster and quota invariants detect violations. The fleet refuses to commit a
+//! violation, so each test pairs the result of a valid command with a state that would have
+//! forbidden the command.
 
 use super::super::super::fixture as first;
 use super::super::layout::{CELL_WIDE, Layout, cluster_id, datastore_id};
@@ -24,7 +25,7 @@ fn command(endpoint: EndpointId, body: CommandBody) -> Command {
     Command::new(Principal::Local, endpoint, RequestId::from_bytes([0; 16]), body)
 }
 
-/// The fleet after the command, one second later.
+/// Returns the fleet after applying a command one second later.
 fn with_as(fleet: &Fleet, endpoint: EndpointId, body: CommandBody) -> Fleet {
     let (mut fleet, index) = (fleet.clone(), fleet.index() + 1);
     fleet.apply(index, Timestamp(index * 1000), command(endpoint, body)).unwrap();
@@ -45,7 +46,7 @@ fn with_image(fleet: &Fleet) -> Fleet {
     with_as(fleet, SECOND_TENANT, CommandBody::RecordImage(image))
 }
 
-/// Two clusters with one host each.
+/// Returns a fleet of two clusters with one host each.
 fn cell() -> Fleet {
     let founded = with(&Fleet::default(), fixture::bootstrap_command(&LAYOUT));
     (0..2).fold(founded, |fleet, number| {
@@ -138,7 +139,7 @@ fn an_image_or_a_network_above_the_quota_is_found() {
     for policy in policies {
         let after = with_policy(&grown, policy);
         check(&before, &after, Some("more than its quota"));
-        // A lowered quota removes nothing.
+        // Lowering a quota below the existing usage is not a violation.
         check(&grown, &after, None);
     }
 }

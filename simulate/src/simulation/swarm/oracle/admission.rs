@@ -1,13 +1,13 @@
 //! The oracle's model of admission control.
 //!
 //! `percentage` and the reserved failover hosts are modelled exactly. For slots and restart plans
-//! it gives a sufficient condition, and otherwise allows either result.
+//! the oracle checks a sufficient condition, and otherwise allows either result.
 
 use super::{Oracle, Request, Verdict, covers, is_available, is_connected, sum};
 use berth_model::{Admission, ClusterId, Host, HostId, Permille, Resources};
 
 impl<'a> Oracle<'a> {
-    /// Whether the host is connected, not in maintenance, and not reserved for a failover.
+    /// Returns whether the host is connected, not in maintenance, and not reserved for a failover.
     pub(super) fn is_open(&self, host: &Host) -> bool {
         let is_reserved = match self.mode(host.cluster) {
             Some(Admission::FailoverHosts { hosts }) if hosts.contains(&host.id) => {
@@ -18,7 +18,7 @@ impl<'a> Oracle<'a> {
         is_available(host) && !is_reserved
     }
 
-    /// A failover may use the capacity that admission control keeps free.
+    /// Applies admission control. A failover is exempt, because it may use the reserved capacity.
     pub(super) fn admission(&self, request: &Request<'a>, host: &'a Host) -> Verdict {
         let is_safe = match self.mode(host.cluster).filter(|_| request.lost_in.is_none()) {
             None | Some(Admission::Off) => true,
@@ -66,8 +66,9 @@ impl<'a> Oracle<'a> {
         used.sum::<u64>() <= slots.iter().rev().skip(failures).sum()
     }
 
-    /// Whether any restart order would work after the loss of one host, or of two: each VM has a
-    /// suitable host with room for everything that was lost.
+    /// Returns whether any restart order would work after the loss of any one host, or of any two
+    /// if `two` is set. This holds if each lost VM has a suitable host with capacity for the entire
+    /// lost load.
     fn surely_survives(&self, cluster: ClusterId, two: bool) -> bool {
         let hosts: Vec<&Host> = self.hosts_in(cluster).collect();
         let survives = |lost: [HostId; 2]| {

@@ -17,9 +17,9 @@ use std::collections::BTreeMap;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     Yes,
-    /// With the reason.
+    /// The host refuses the request, for this reason.
     No(&'static str),
-    /// Either result is allowed.
+    /// The oracle cannot decide, so either result is allowed.
     Either,
 }
 
@@ -55,20 +55,20 @@ struct Occupant<'a> {
     counts_for_quota: bool,
 }
 
-/// A container VM that is to start or to move.
+/// A request to start or move a container VM.
 #[derive(Clone)]
 pub struct Request<'a> {
     pub id: ContainerId,
     pub endpoint: EndpointId,
     pub labels: &'a BTreeMap<String, String>,
     pub demand: &'a Demand,
-    /// The pin to a cluster, which an operator's move overrides.
+    /// The cluster that the VM is pinned to. An operator's move overrides the pin.
     pub cluster: Option<ClusterId>,
-    /// The datastores that its host must reach.
+    /// The datastores that the VM's host must reach.
     pub datastores: Vec<DatastoreId>,
-    /// Those of them that hold its data.
+    /// The subset of `datastores` that already holds the VM's data.
     pub data: Vec<DatastoreId>,
-    /// The cluster in which it was lost, if it is failing over.
+    /// The cluster of the failed host, if the VM is failing over.
     pub lost_in: Option<ClusterId>,
 }
 
@@ -116,7 +116,8 @@ impl<'a> Oracle<'a> {
         rest
     }
 
-    /// With the request allocated on the host. Which NUMA nodes it takes is not modelled.
+    /// Returns a copy of the oracle with the request allocated on `host`. The choice of NUMA nodes
+    /// is not modelled.
     pub fn with(&self, request: &Request<'a>, host: &'a Host) -> Oracle<'a> {
         let mut more = self.clone();
         more.occupants.push(Occupant {
@@ -133,7 +134,7 @@ impl<'a> Oracle<'a> {
         more
     }
 
-    /// The container VM with its disks where they are.
+    /// Returns the request for a container VM whose disks stay on their current datastores.
     pub fn request(&self, vm: &'a ContainerVm) -> Request<'a> {
         let mut mounted = vm.spec.mounted().into_keys().filter_map(|id| self.fleet.volume(id));
         let has_data = mounted.any(|volume| volume.epoch > Epoch(0));
@@ -150,13 +151,13 @@ impl<'a> Oracle<'a> {
         }
     }
 
-    /// Whether nothing has run on its delta disk: it is new, or replaces one that was lost.
+    /// Returns whether the VM's delta disk is unused: it is new, or replaces a lost disk.
     pub fn has_empty_delta(&self, vm: &ContainerVm) -> bool {
         let loss = self.fleet.casualty(vm.id);
         vm.epoch == Epoch(0) || loss.is_some_and(|(_, it)| it.fresh_delta && it.epoch == vm.epoch)
     }
 
-    /// Whether the request may start on the host.
+    /// Decides whether the request may start on the host.
     pub fn starts(&self, request: &Request<'a>, host: &'a Host) -> Verdict {
         self.fits(request, host)
             .and(|| Verdict::require(self.allows_cluster(request, host.cluster), "its clusters"))
@@ -165,7 +166,8 @@ impl<'a> Oracle<'a> {
             .and(|| self.admission(request, host))
     }
 
-    /// Whether the request may move between the hosts. The oracle must not count it.
+    /// Decides whether the request may move between the hosts. The VM must first be removed from
+    /// the oracle's occupants.
     pub fn moves(&self, request: &Request<'a>, from: &'a Host, to: &'a Host) -> Verdict {
         let stays = from.cluster == to.cluster;
         let is_allowed = stays || self.allows_cluster(request, to.cluster);
@@ -178,7 +180,7 @@ impl<'a> Oracle<'a> {
             })
     }
 
-    /// The checks that do not depend on why the request comes to the host.
+    /// Runs the checks that starts and moves have in common.
     pub fn fits(&self, request: &Request<'a>, host: &Host) -> Verdict {
         let reaches = |id: &DatastoreId| host.facts.datastores.contains_key(id);
         Verdict::require(self.is_open(host), "the host's state")
@@ -187,7 +189,7 @@ impl<'a> Oracle<'a> {
             .and(|| Verdict::require(request.datastores.iter().all(reaches), "its disks"))
     }
 
-    /// Whether the datastore takes a new delta disk of the request.
+    /// Decides whether the datastore accepts a new delta disk for the request.
     pub fn takes_delta(&self, request: &Request<'a>, datastore: &Datastore) -> Verdict {
         let mut policies = datastore.hosts.iter().filter_map(|id| {
             self.fleet.cluster(self.fleet.host(*id)?.cluster).map(|cluster| &cluster.policy)
@@ -201,13 +203,15 @@ impl<'a> Oracle<'a> {
             .and(|| self.rules_for_disk(request, datastore))
     }
 
-    /// The container VMs and reservations on the host whose priority is lower than the request's.
+    /// Returns the container VMs and reservations on the host whose priority is lower than the
+    /// request's.
     pub fn less_important(&self, request: &Request<'a>, host: HostId) -> Vec<Victim> {
         let lower = self.on(host).filter(|it| it.demand.priority < request.demand.priority);
         lower.map(|occupant| occupant.id).collect()
     }
 
-    /// Whether its endpoint, and the failover policy if it was lost, allow the cluster.
+    /// Returns whether the request's endpoint allows the cluster and, for a failover, whether the
+    /// failover policy does too.
     pub fn allows_cluster(&self, request: &Request<'a>, cluster: ClusterId) -> bool {
         let own = self.fleet.endpoint(request.endpoint).map(|endpoint| &endpoint.policy.clusters);
         let home = request.lost_in.filter(|home| *home != cluster);
@@ -251,7 +255,7 @@ impl<'a> Oracle<'a> {
         Verdict::require(fits, "its quota")
     }
 
-    /// `capacity × overcommit × (1 − reserve)`.
+    /// Returns the allocatable resources: `capacity × overcommit × (1 − reserve)`.
     fn limit(&self, host: &Host, capacity: Resources) -> Resources {
         let Some(cluster) = self.fleet.cluster(host.cluster) else { return capacity };
         let (policy, rest) = (&cluster.policy, |reserve: Permille| Permille(1000 - reserve.0));
@@ -271,7 +275,7 @@ impl<'a> Oracle<'a> {
     }
 }
 
-/// The reason of a verdict that preemption could change.
+/// The refusal reason for a lack of capacity, which preemption could resolve.
 pub const CAPACITY: &str = "capacity";
 
 pub fn is_connected(host: &Host) -> bool {
@@ -289,7 +293,7 @@ fn is_requested(request: &Request<'_>, host: &Host) -> bool {
         && request.demand.host_labels.iter().all(has_label)
 }
 
-/// The datastores of its disk volumes.
+/// Returns the datastores of the VM's disk volumes.
 pub fn volumes(vm: &ContainerVm) -> impl Iterator<Item = DatastoreId> {
     vm.spec.demand.disks.iter().filter_map(|disk| disk.datastore)
 }

@@ -1,7 +1,8 @@
 //! The oracle's model of required rules.
 //!
-//! A start must satisfy each rule. A move is judged by a measure of the whole violation, before and
-//! after it. The product instead compares one VM's position at its source and its target.
+//! A start must satisfy each rule. A move is checked by comparing a measure of the rule's total
+//! violation before and after the move. The production code instead compares one VM's position on
+//! its source and its target.
 
 use super::{Oracle, Request, Verdict, is_requested};
 use berth_model::{
@@ -26,29 +27,32 @@ struct Member<'a> {
     is_subject: bool,
     is_peer: bool,
     labels: &'a Labels,
-    /// `None` on a host without the rule's fault domain level.
+    /// The member's bucket, or `None` if its host lacks the rule's fault domain level.
     bucket: Option<Bucket<'a>>,
 }
 
-/// How badly one rule is violated. A state is no worse than another if neither part is.
+/// The severity of one rule's violation. A state is no worse than another if neither field is
+/// worse.
 #[derive(Default)]
 struct Measure {
-    /// Grows faster than linearly with a bucket's excess, so that piling up counts as worse.
+    /// Size of the violation. It grows faster than linearly with a bucket's excess, so that
+    /// concentrating the excess in one bucket counts as worse.
     amount: usize,
     /// The members that lack a bucket, a peer or an allowed host.
     misplaced: BTreeSet<(Victim, bool)>,
 }
 
 impl<'a> Oracle<'a> {
-    /// The required rules that the request would violate on the host.
+    /// Returns the required rules that the request would violate on the host.
     pub fn broken_rules(&self, request: &Request<'a>, host: &'a Host) -> BTreeSet<RuleId> {
         let broken = self.rules_of(request).filter(|rule| !self.keeps(rule, request, host));
         broken.map(|rule| rule.id).collect()
     }
 
-    /// A move that leaves every rule no worse must be allowed. One that satisfies a rule at its
-    /// target and harms others at its source may be. So may one that is no worse only because of
-    /// members that are being removed from the source host.
+    /// Checks a move against the rules. A move that leaves every rule no worse must be allowed.
+    /// Either result is allowed for a move that satisfies a rule on its target but harms other
+    /// members on its source, and for a move that is no worse only because of members being removed
+    /// from the source host.
     pub(super) fn rules_for_move(
         &self,
         one: &Request<'a>,
@@ -80,7 +84,8 @@ impl<'a> Oracle<'a> {
         })
     }
 
-    /// Rules that count on datastores are modelled only as far as no other member exists.
+    /// Checks a new delta disk against the rules. A rule with datastore scope is modelled only if
+    /// it has no other members.
     pub(super) fn rules_for_disk(&self, request: &Request<'a>, store: &Datastore) -> Verdict {
         self.rules_of(request).fold(Verdict::Yes, |verdict, rule| {
             verdict.and(|| {
@@ -99,8 +104,8 @@ impl<'a> Oracle<'a> {
         })
     }
 
-    /// The container VMs and reservations that rules bind to the request, and that a move between these hosts
-    /// would separate from it.
+    /// Returns the container VMs and reservations that affinity rules bind to the request, and that
+    /// a move between these hosts would separate from it.
     pub fn partners(&self, request: &Request<'a>, from: &'a Host, to: &'a Host) -> Vec<Victim> {
         let binding = self.rules_of(request).filter(|rule| {
             attracts(rule) && bucket(rule, from).is_some_and(|own| Some(own) != bucket(rule, to))
@@ -112,7 +117,8 @@ impl<'a> Oracle<'a> {
         members.map(|member| member.id).collect()
     }
 
-    /// Whether a required `together` or `near` rule over hosts, fault domains or clusters applies.
+    /// Returns whether a required `together` or `near` rule over hosts, fault domains or clusters
+    /// applies to the request.
     pub fn is_attracted(&self, request: &Request<'a>) -> bool {
         self.rules_of(request)
             .any(|rule| attracts(rule) && rule.spec.kind.scope() != Some(&Scope::Datastore))
@@ -161,7 +167,7 @@ impl<'a> Oracle<'a> {
         }
     }
 
-    /// The rule's violation with the request on the host.
+    /// Measures the rule's violation with the request placed on `host`.
     fn measure(&self, rule: &Rule, request: &Request<'a>, host: &'a Host) -> Measure {
         let own = member(rule, Victim::ContainerVm(request.id), request.labels, host);
         let mut measure = Measure::default();
@@ -208,7 +214,7 @@ impl<'a> Oracle<'a> {
         measure
     }
 
-    /// The number of members in the emptiest bucket that is eligible for the request.
+    /// Returns the number of members in the emptiest bucket that is eligible for the request.
     fn fewest(&self, rule: &Rule, request: &Request<'a>, members: &[Member<'a>]) -> usize {
         let is_eligible = |host: &&Host| {
             let is_selected = |it: &&Rule| it.spec.selector.matches(request.labels);
@@ -246,7 +252,7 @@ fn attracts(rule: &Rule) -> bool {
     matches!(rule.spec.kind, RuleKind::Together { .. } | RuleKind::Near { .. })
 }
 
-/// Whether the rule is required, and selects these labels as a subject or as a peer.
+/// Returns whether the rule is required and selects these labels as a subject or as a peer.
 fn applies(rule: &Rule, endpoint: EndpointId, labels: &Labels) -> bool {
     rule.spec.strength == Strength::Required
         && [EndpointId::SYSTEM, endpoint].contains(&rule.meta.endpoint)
@@ -287,7 +293,7 @@ fn bucket<'a>(rule: &Rule, host: &'a Host) -> Option<Bucket<'a>> {
     }
 }
 
-/// The simulation's host rules select by label only.
+/// Checks a `hosts` rule by labels only, because the simulation's host rules use no other selector.
 fn allows_host(rule: &Rule, host: &Host) -> bool {
     let RuleKind::Hosts { within, not } = &rule.spec.kind else { return true };
     within.labels.matches(&host.facts.labels) != *not
@@ -297,7 +303,8 @@ fn needs_bucket(rule: &Rule, member: &Member<'_>) -> bool {
     member.is_subject || matches!(rule.spec.kind, RuleKind::Away { .. })
 }
 
-/// How often the two would violate `apart` or `away` in one bucket. `away` counts each direction.
+/// Counts the `apart` or `away` violations if the two members shared a bucket. `away` counts each
+/// direction separately.
 fn conflicts(rule: &Rule, one: &Member<'_>, other: &Member<'_>) -> usize {
     if let RuleKind::Apart { unless_same, .. } = &rule.spec.kind {
         return usize::from(unless_same.as_ref().is_none_or(|label| {
@@ -307,7 +314,8 @@ fn conflicts(rule: &Rule, one: &Member<'_>, other: &Member<'_>) -> usize {
     usize::from(one.is_subject && other.is_peer) + usize::from(one.is_peer && other.is_subject)
 }
 
-/// A subject of `near` that is the only peer needs no other.
+/// Returns whether a subject of a `near` rule has no peer in its bucket. A subject that is itself
+/// the only peer needs no other peer.
 fn lacks_peer(member: &Member<'_>, all: &[Member<'_>]) -> bool {
     let peers = || all.iter().filter(|it| it.id != member.id && it.is_peer && it.bucket.is_some());
     let is_only_peer = member.is_peer && peers().next().is_none();

@@ -29,7 +29,8 @@ pub fn check<'a>(cell: &'a Cell, oracle: &Oracle<'a>) -> Result<(), Violation> {
     Ok(())
 }
 
-/// Whether the blocker lasts, and what it says of a label or pin is so.
+/// Returns whether the blocker is permanent, and whether any label or pin that it cites really
+/// exists.
 fn is_true(fleet: &Fleet, leaving: &Leaving) -> bool {
     let Leaving::Held(Rejection::Immovable { container, why }) = leaving else { return false };
     let Some(vm) = fleet.containers().find(|vm| vm.name == *container) else { return false };
@@ -46,7 +47,8 @@ fn is_true(fleet: &Fleet, leaving: &Leaving) -> bool {
     }
 }
 
-/// Whether the drain may move the container VM to `to`, alone or with all that rules bind to it.
+/// Returns whether the drain may move the container VM to `to`, alone or with all VMs that affinity
+/// rules bind to it.
 fn can_leave<'a>(
     fleet: &'a Fleet,
     oracle: &Oracle<'a>,

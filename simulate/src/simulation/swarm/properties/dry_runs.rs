@@ -1,4 +1,4 @@
-//! Predictions of new placements come true: `capacity`, and dry runs.
+//! Checks that the predictions of `capacity` queries and dry runs match the actual placements.
 
 use crate::simulation::swarm::cell::Cell;
 use crate::simulation::swarm::clients::{self, PlacementRequest};
@@ -39,7 +39,7 @@ pub fn capacity(cell: &mut Cell) -> Result<(), Violation> {
     fill(cell, endpoint, spec, loss.fit, "after a loss")
 }
 
-/// Reserves as many as fit, and compares their number with the prediction.
+/// Reserves as many placements as fit, and compares the count with the prediction.
 fn fill(
     cell: &mut Cell,
     owner: EndpointId,
@@ -48,7 +48,7 @@ fn fill(
     when: &str,
 ) -> Result<(), Violation> {
     let mut request = PlacementRequest::new(cell, owner, spec, COUNTED_MAX);
-    // A restart plan depends on the first half of each ID, which `capacity` takes to be zero.
+    // A restart plan depends on the first half of each ID, which `capacity` assumes to be zero.
     let has_plan = |mode: &Admission| {
         matches!(mode, Admission::HostFailures { .. } | Admission::FailoverHosts { .. })
     };

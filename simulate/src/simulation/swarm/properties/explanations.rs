@@ -1,5 +1,5 @@
-//! Predictions of `explain` come true: the change that would admit a request, and the clusters that
-//! have room for a container VM.
+//! Checks the predictions of `explain`: the change that would admit a request, and the clusters
+//! that have capacity for a container VM.
 
 use crate::simulation::swarm::cell::Cell;
 use crate::simulation::swarm::clients::PlacementRequest;
@@ -14,7 +14,8 @@ use std::sync::Arc;
 const SYSTEM: EndpointId = EndpointId::SYSTEM;
 const HOLD: PlaceMode = PlaceMode::Hold { hold_ms: None };
 
-/// Reserves until a request is refused, makes the change that the refusal names, and asks again.
+/// Reserves until a request is refused, applies the relaxation that the refusal suggests, and
+/// retries the request.
 pub fn relaxation(cell: &mut Cell) -> Result<(), Violation> {
     let (owner, spec) = (workload::tenant(cell), workload::placement_spec(cell));
     let mut request = PlacementRequest::new(cell, owner, spec, 6);
@@ -33,7 +34,7 @@ pub fn relaxation(cell: &mut Cell) -> Result<(), Violation> {
     }
 }
 
-/// Returns false for a change that does not say enough to be made.
+/// Applies a suggested relaxation. Returns false if the suggestion is not specific enough to apply.
 fn relax(
     cell: &mut Cell,
     owner: EndpointId,
@@ -49,7 +50,7 @@ fn relax(
         }
         Relaxation::LessDisk(amount) => demand.disk -= *amount,
         Relaxation::LessReserved(amount) => demand.memory_reservation -= *amount,
-        // Requests need one of a resource at most.
+        // Simulated requests need at most one unit of a resource, so removing the entry is enough.
         Relaxation::LessResource { name, .. } => drop(demand.resources.remove(name)),
         Relaxation::AnyHost => demand.host = None,
         Relaxation::AnyCluster => demand.cluster = None,
@@ -63,7 +64,7 @@ fn relax(
             cell.require(SYSTEM, CommandBody::RemoveRule { id: rule.id })?;
         }
         Relaxation::LargerQuota { amount, .. } => {
-            // An endpoint has one limit at most.
+            // A simulated endpoint has at most one quota limit, so `amount` applies to that limit.
             let old = fleet.endpoint(owner).map(|it| it.quota.clone()).unwrap_or_default();
             let quota = Quota {
                 cpu: old.cpu.map(|cpu| berth_model::MilliCpus(cpu.0 + amount)),
@@ -85,12 +86,13 @@ fn relax(
     Ok(true)
 }
 
-/// A cluster is said to have room for a waiting container VM only if a host there would run it.
+/// Checks that a cluster is reported to have capacity for a waiting container VM only if one of its
+/// hosts would run the VM.
 pub fn clusters(cell: &mut Cell) -> Result<(), Violation> {
     let (fleet, oracle) = (&*cell.fleet, Oracle::new(&cell.fleet));
     for vm in fleet.unplaced() {
         let oracle = oracle.without(&Vec::from_iter(vm.reservation.map(Victim::Reservation)));
-        // The comparison disregards the pin to a cluster, the disks and the quota.
+        // The cluster comparison ignores the cluster pin, the disks and the quota.
         let (datastores, data) = Default::default();
         let request = Request { cluster: None, datastores, data, ..oracle.request(vm) };
         let refuses = |host: &Host| match fleet.host(host.id).map(|it| oracle.starts(&request, it))

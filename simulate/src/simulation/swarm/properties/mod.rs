@@ -41,7 +41,7 @@ const EXPERIMENTS: [(&str, Experiment); 9] = [
     ("migration", moves::complete_migration),
 ];
 
-/// The properties of a cell in which nothing happens any more.
+/// Checks the properties that must hold once the cell has settled.
 pub fn check_settled(cell: &Cell) -> Result<(), Violation> {
     let oracle = Oracle::new(&cell.fleet);
     progress::check(cell, &oracle)?;
@@ -55,7 +55,8 @@ pub fn try_on_forks(cell: &mut Cell) -> Result<(), Violation> {
         if cell.rng.permille(500) {
             cell.note(|| format!("fork: {name}"));
             let mut fork = cell.fork();
-            // The trace of a failure ends with the state in which it was found.
+            // On failure, keep the fork, so that the trace ends with the state in which the
+            // violation was found.
             experiment(&mut fork).inspect_err(|_| *cell = fork)?;
         }
     }

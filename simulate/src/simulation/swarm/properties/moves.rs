@@ -1,5 +1,5 @@
-//! A violated rule blocks no move that leaves it no worse: neither an operator's, nor the repair of
-//! another rule. `drains` checks the same for drains.
+//! A violated rule must not block a move that makes it no worse, whether an operator requests the
+//! move or it repairs another rule. `drains` checks this property for drains.
 
 use crate::simulation::swarm::Violation;
 use crate::simulation::swarm::cell::Cell;
@@ -12,7 +12,8 @@ use berth_scheduler_core::fleet::Fleet;
 use berth_scheduler_core::mobility::moves_for;
 use std::sync::Arc;
 
-/// An operator moves a random container VM to a random host. Returns the moves that began.
+/// Moves a random container VM to a random host, as an operator would. Returns the moves that
+/// started.
 pub fn migrate_by_name(cell: &mut Cell) -> Result<Vec<Move>, Violation> {
     let fleet = Arc::clone(&cell.fleet);
     let running = fleet.containers().filter_map(|vm| Some((vm, running_on(&fleet, vm)?)));
@@ -47,7 +48,7 @@ pub fn migrate_by_name(cell: &mut Cell) -> Result<Vec<Move>, Violation> {
     }
 }
 
-/// Without faults, a migration that was accepted arrives, whether it is live or cold.
+/// Checks that without faults, an accepted migration completes, whether it is live or cold.
 pub fn complete_migration(cell: &mut Cell) -> Result<(), Violation> {
     cell.is_mover_paused = true;
     let moves = migrate_by_name(cell)?;
@@ -62,7 +63,8 @@ pub fn complete_migration(cell: &mut Cell) -> Result<(), Violation> {
     }
 }
 
-/// The leader has made every move within a cluster that repairs a rule and harms no other.
+/// Checks that the leader has made every move within a cluster that repairs a rule and harms no
+/// other rule.
 pub fn check_repairs<'a>(cell: &'a Cell, oracle: &Oracle<'a>) -> Result<(), Violation> {
     let fleet = &*cell.fleet;
     for vm in fleet.containers().filter(|vm| HaPolicy::of(&vm.spec).mobility != Mobility::Never) {

@@ -1,4 +1,5 @@
-//! Progress: in a settled cell, a container VM that should run does, unless no host admits it.
+//! Progress: in a settled cell, every container VM that should run is running, unless no host
+//! admits it.
 
 use crate::simulation::swarm::Violation;
 use crate::simulation::swarm::cell::Cell;
@@ -34,7 +35,7 @@ pub fn check(cell: &Cell, oracle: &Oracle<'_>) -> Result<(), Violation> {
     Ok(())
 }
 
-/// Describes a host that admits a container VM that still has its allocation on a dead host.
+/// Describes a host that would admit a container VM which is still allocated on a dead host.
 fn missed_failover<'a>(
     fleet: &'a Fleet,
     oracle: &Oracle<'a>,
@@ -61,7 +62,7 @@ fn missed_failover<'a>(
     found.map(|host| format!("its host is dead and {} admits it", host.facts.name))
 }
 
-/// Describes a host or datastore that admits a container VM that is pending or waiting.
+/// Describes a host or datastore that would admit a pending or waiting container VM.
 fn missed_placement<'a>(
     fleet: &'a Fleet,
     oracle: &Oracle<'a>,
@@ -88,7 +89,7 @@ fn missed_placement<'a>(
     Some(format!("it could preempt another on {}", host.facts.name))
 }
 
-/// A host that admits the request with its delta disk on any suitable datastore.
+/// Returns a host that admits the request with its delta disk on any suitable datastore.
 pub fn host_for_new_delta<'a>(
     fleet: &'a Fleet,
     oracle: &Oracle<'a>,
@@ -108,7 +109,7 @@ pub fn host_for_new_delta<'a>(
     })
 }
 
-/// Whether the host lacks only capacity, and one victim would free enough.
+/// Returns whether the host lacks only capacity, and preempting one victim would free enough.
 fn can_preempt<'a>(
     fleet: &Fleet,
     oracle: &Oracle<'a>,

@@ -1,5 +1,5 @@
-//! A reservation converts whole, and decides only the first start. `safety` checks the host of that
-//! start.
+//! A container VM inherits the entire demand of its reservation, and the reservation determines
+//! only the first start. `safety` checks the host of that start.
 
 use crate::simulation::swarm::cell::Cell;
 use crate::simulation::swarm::{Violation, clients, workload};
@@ -45,12 +45,14 @@ pub fn convert(cell: &mut Cell, held: &Reservation) -> Result<Option<ContainerId
     Ok(Some(id))
 }
 
-/// The reservation still exists. It may have been preempted since the caller looked.
+/// Returns whether the reservation still exists unchanged. It may have been preempted since the
+/// caller read it.
 fn is_as_reserved(cell: &Cell, held: &Reservation) -> bool {
     cell.fleet.reservation(held.id) == Some(held)
 }
 
-/// After this, the oracle expects the container VM to fail over and migrate like any other.
+/// Removes a container VM's pins. The oracle then expects it to fail over and migrate like any
+/// other VM.
 pub fn unpin(cell: &mut Cell, id: ContainerId) -> Result<(), Violation> {
     let is_supported = cell.fleet.feature_level() >= FeatureLevel::UNPINNED_RESERVATIONS;
     let answer = cell.apply(CommandBody::UnpinContainer { id })?;

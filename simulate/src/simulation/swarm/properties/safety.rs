@@ -1,4 +1,4 @@
-//! Safety: the oracle does not refuse a start or a move that apply accepted.
+//! Safety: the oracle must admit every start and move that the fleet accepted.
 
 use crate::simulation::invariants::Step;
 use crate::simulation::swarm::Violation;
@@ -36,7 +36,7 @@ fn wrong_start(cell: &Cell, step: &Step<'_>, item: &PlaceItem) -> Option<Violati
         Oracle::new(fleet).without(&Vec::from_iter(held.map(|it| Victim::Reservation(it.id))));
     let request = oracle.request(vm);
     let verdict = match held.and_then(|held| fleet.host(held.place.host)) {
-        // The reservation has counted there already, for rules and for the quota.
+        // The reservation has already been counted on this host, for rules and for the quota.
         Some(reserved) if reserved.id == host.id => oracle.fits(&request, host),
         Some(reserved) => {
             let is_current = matches!(step.command.body, CommandBody::Place { planned, .. }

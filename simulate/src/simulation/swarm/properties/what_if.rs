@@ -1,4 +1,4 @@
-//! Predictions of moves come true: `what-if`, and balancing advice.
+//! Checks that the moves predicted by `what-if` and by balancing advice match the actual moves.
 
 use crate::simulation::swarm::cell::Cell;
 use crate::simulation::swarm::coverage::Occasion;
@@ -10,7 +10,7 @@ use berth_scheduler_core::mobility::{Usage, advise};
 use berth_scheduler_core::whatif::{self, MoveSubject, Moves, WhatIfQuery, WhatIfResult};
 use std::sync::Arc;
 
-/// A random host that is up, sometimes with its rack or its cluster.
+/// Returns a random live host, sometimes with the other live hosts of its rack or cluster.
 pub fn failure_domain(cell: &mut Cell) -> Vec<HostId> {
     let (fleet, dead) = (Arc::clone(&cell.fleet), cell.outages.dead_hosts.clone());
     let up = || fleet.hosts().filter(|host| !dead.contains(&host.id));
@@ -33,7 +33,8 @@ pub fn lose(cell: &mut Cell) -> Result<(), Violation> {
     operator::allow_failovers(cell)?;
     cell.settle()?;
     super::check_settled(cell)?;
-    // A prediction assumes that nothing else moves meanwhile.
+    // The prediction assumes that no migration happens meanwhile, so skip the comparison if any
+    // did.
     if cell.fleet.ended_migration_count() > migrations {
         return Ok(());
     }
@@ -60,7 +61,8 @@ pub fn drain(cell: &mut Cell) -> Result<(), Violation> {
     compare(cell, "what-if drain", &predicted)
 }
 
-/// An operator starts each proposal when the one before it has arrived.
+/// Applies the balancing advice as an operator would, starting each proposal after the previous one
+/// has completed.
 pub fn follow_advice(cell: &mut Cell) -> Result<(), Violation> {
     let fleet = Arc::clone(&cell.fleet);
     let Some(cluster) = cell.pick(fleet.clusters().map(|it| it.id)) else { return Ok(()) };
