@@ -1,8 +1,8 @@
 //! The event stream, which resumes automatically after an interruption.
 //!
-//! Every revision after the starting one is delivered once and in order, across any number of
-//! interruptions and schedulers. An expired revision ends the stream with the API's problem.
-//! Filtering is done by the API.
+//! Every revision after the starting revision is delivered once and in order, across any number of
+//! interruptions and schedulers. An expired revision ends the stream with the API's problem
+//! document. The API does the filtering.
 
 use crate::answer::EventMeter;
 use crate::view::{EventPageView, ProblemView, RevisionView};
@@ -13,17 +13,17 @@ use futures_util::StreamExt as _;
 use futures_util::stream::{self, BoxStream, Stream};
 use std::time::Duration;
 
-/// What of the events is wanted.
+/// Filters for a page or stream of events.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EventsQuery {
-    /// Only what came after this revision; a stream without it starts now, a page with what is
-    /// kept.
+    /// Returns only events after this revision. If unset, a stream starts at the newest revision
+    /// and a page starts at the oldest retained event.
     pub after: Option<OpaqueRevision>,
-    /// Of this endpoint's objects only.
+    /// Returns only events about this endpoint's objects.
     pub endpoint: Option<String>,
-    /// Of objects of this kind only: `host`, `container-vm`.
+    /// Returns only events about objects of this kind, such as `host` or `container-vm`.
     pub kind: Option<String>,
-    /// Events on a page, 1 to 1,000; of no meaning to a stream.
+    /// Maximum number of events per page, 1 to 1,000. Streams ignore it.
     pub limit: Option<u32>,
 }
 
@@ -39,18 +39,19 @@ impl EventsQuery {
     }
 }
 
-/// Longer than any pause of the API, which says every 10 s how far it is.
+/// Idle timeout of an event stream. The API sends a heartbeat every 10 s.
 const SILENCE: Duration = Duration::from_secs(40);
-/// Longer than any one connection lives: it lives as long as it shows life.
+/// Overall timeout of one stream connection. Very long, because the idle timeout detects dead
+/// connections.
 const LIFE: Duration = Duration::from_secs(86_400);
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
 impl Client {
-    /// The newest revision: where a stream of what comes from now on starts.
+    /// Returns the newest revision, the starting point for a stream of future events.
     pub async fn newest(&self) -> Result<OpaqueRevision, ClientError> {
         match self.cell().await {
-            // A tenant may not read the cell.
+            // Tenants may not read `/v1/cell`, so get the revision from the events instead.
             Err(error) if error.problem().is_some_and(|problem| problem.status == 403) => {
                 Ok(self.newest_events(None, 1).await?.after)
             }
@@ -58,7 +59,7 @@ impl Client {
         }
     }
 
-    /// A page of events after a revision, or from the oldest that is kept.
+    /// Fetches a page of events after a revision, or from the oldest retained event.
     pub async fn events(
         &self,
         after: Option<&OpaqueRevision>,
@@ -66,13 +67,14 @@ impl Client {
         self.events_of(&EventsQuery { after: after.cloned(), ..EventsQuery::default() }).await
     }
 
-    /// A page of some events.
+    /// Fetches a page of the events that match `query`.
     pub async fn events_of(&self, query: &EventsQuery) -> Result<EventPageView, ClientError> {
         self.get("/v1/events", &query.query()).await
     }
 
-    /// Every revision after `after`, or from now on, as it comes: over cuts and schedulers, without
-    /// a gap. An error is the last item: what was asked for is not kept any more, or never was.
+    /// Streams every revision after `after`, or all future revisions if `after` is `None`. Resumes
+    /// without gaps after a disconnect, on any scheduler. An error ends the stream, for example if
+    /// the requested revision has expired or never existed.
     pub fn follow(
         &self,
         after: Option<OpaqueRevision>,
@@ -80,7 +82,7 @@ impl Client {
         self.follow_some(EventsQuery { after, ..EventsQuery::default() })
     }
 
-    /// The same of some events.
+    /// Like [`Client::follow`], but streams only the events that match `query`.
     pub fn follow_some(
         &self,
         query: EventsQuery,
@@ -102,7 +104,7 @@ struct Reader {
     client: Client,
     query: EventsQuery,
     messages: Option<Messages>,
-    /// Tries in a row that came to nothing.
+    /// Number of consecutive failed attempts, which sets the backoff.
     failed: u32,
 }
 
@@ -118,7 +120,8 @@ impl Reader {
                 Err(error) if is_final(&error) => return Err(error),
                 Err(_) => {
                     self.messages = None;
-                    // The scheduler that accepted the request may be at fault.
+                    // Try another scheduler first, because the scheduler that accepted the request
+                    // may be faulty.
                     self.client.servers.rotate_left(1);
                     let pause = PAUSE_MIN.saturating_mul(1 << self.failed.min(6)).min(PAUSE_MAX);
                     self.failed += 1;
@@ -128,13 +131,14 @@ impl Reader {
         }
     }
 
-    /// The next revision of the connection that is open, or of a new one.
+    /// Reads the next revision, opening a new connection if necessary.
     async fn step(&mut self) -> Result<RevisionView, ClientError> {
         let messages = match &mut self.messages {
             Some(messages) => messages,
             None => {
                 if self.query.after.is_none() {
-                    // So that a cut before the first message leaves no gap.
+                    // Fix the starting revision first, so that a disconnect before the first
+                    // message leaves no gap.
                     self.query.after = Some(self.client.newest().await?);
                 }
                 let opened = self.client.stream(&self.query).await?;
@@ -152,7 +156,7 @@ impl Reader {
             if let Some(revision) = understood(&event)? {
                 return Ok(revision);
             }
-            // How far the stream has come without anything that was asked for.
+            // A heartbeat advances the resume position past revisions that had no matching events.
             if event.event == "heartbeat" && !event.id.is_empty() {
                 self.query.after = Some(OpaqueRevision(event.id));
             }
@@ -160,7 +164,8 @@ impl Reader {
     }
 }
 
-/// `None` of what a later version sends.
+/// Parses a server-sent event. Returns `None` for other event types, such as heartbeats or types
+/// added by a later version.
 fn understood(event: &Event) -> Result<Option<RevisionView>, ClientError> {
     match event.event.as_str() {
         "revision" => serde_json::from_str(&event.data).map(Some).map_err(ClientError::Content),
@@ -181,7 +186,7 @@ impl Client {
                 request.query(&query).header("accept", "text/event-stream").timeout(LIFE)
             })
             .await?;
-        // Life shows in the bytes, whatever they say.
+        // Any received bytes reset the idle timeout, whatever their content.
         let begun = (response, EventMeter::default());
         let bytes = stream::unfold(begun, |(mut response, mut meter)| async move {
             let piece = match tokio::time::timeout(SILENCE, response.chunk()).await {
@@ -195,17 +200,17 @@ impl Client {
     }
 }
 
-/// UTF-8's byte order mark. A stream may begin with one, over which `eventsource-stream` panics.
+/// The UTF-8 byte order mark (BOM). `eventsource-stream` panics if a stream begins with it.
 const MARK: &[u8] = "\u{feff}".as_bytes();
 
-/// The messages that are in these pieces of a stream.
+/// Parses a stream of byte chunks into server-sent events, skipping a leading BOM.
 fn events_in<B: AsRef<[u8]>, E>(
     pieces: impl Stream<Item = Result<B, E>>,
 ) -> impl Stream<Item = Result<Event, EventStreamError<E>>> {
     let mut begun = false;
     let mut unmarked = move |piece: B| {
         let piece = piece.as_ref();
-        // No line that means anything begins with a byte of the mark.
+        // Strip bytewise, since the BOM may span chunks. No meaningful line starts with a BOM byte.
         let is_mark = |byte: &&u8| !begun && MARK.contains(byte);
         let mark = piece.iter().take_while(is_mark).count();
         begun |= mark < piece.len();
@@ -214,7 +219,7 @@ fn events_in<B: AsRef<[u8]>, E>(
     pieces.map(move |piece| piece.map(&mut unmarked)).eventsource()
 }
 
-/// Whether trying again would come to the same.
+/// Returns whether `error` is permanent, so that reconnecting would not help.
 fn is_final(error: &ClientError) -> bool {
     match error {
         ClientError::Problem(_) | ClientError::Status { .. } => {
@@ -271,7 +276,7 @@ data: "code": "gone", "request_id": "1"}
             let mut messages = std::pin::pin!(events_in(pieces));
             while let Some(event) = messages.next().now_or_never().expect("all of it is there") {
                 match understood(&event.map_err(|error| error.to_string())?) {
-                    // It is the last that a stream says.
+                    // A problem document is a valid end of a stream.
                     Ok(_) | Err(ClientError::Problem(_)) => {}
                     Err(error) => {
                         return Err(error.source().map_or(String::new(), |e| e.to_string()));

@@ -1,4 +1,4 @@
-//! Migrations, drains of hosts and balancing: one method a call.
+//! API calls for migrations, host drains and balancing.
 
 use crate::options::{ListQuery, WriteOptions, segment};
 use crate::view::{
@@ -9,7 +9,7 @@ use crate::{Client, ClientError};
 use reqwest::Method;
 
 impl Client {
-    /// The oldest first; the `state` to ask for is `open` or `ended`.
+    /// Lists migrations, oldest first. The `state` filter is `open` or `ended`.
     pub async fn migrations(
         &self,
         query: &ListQuery,
@@ -21,7 +21,7 @@ impl Client {
         self.object(&format!("/v1/migrations/{number}")).await
     }
 
-    /// The same once it has ended, or after so many seconds: 1 to 25.
+    /// Fetches a migration, waiting up to `seconds` (1 to 25) for it to end.
     pub async fn await_migration(
         &self,
         number: u64,
@@ -30,7 +30,8 @@ impl Client {
         self.get(&format!("/v1/migrations/{number}"), &[("wait", seconds.to_string())]).await
     }
 
-    /// One that began and failed is no error: its `state` says so.
+    /// Migrates a container VM. A migration that starts and then fails is reported in its `state`,
+    /// not as an error.
     pub async fn migrate(
         &self,
         container: &str,
@@ -41,7 +42,8 @@ impl Client {
         self.write(Method::POST, &path, options, Some(request)).await
     }
 
-    /// One that its hosts have decided already moves all the same.
+    /// Cancels a container VM's migration. A migration that its hosts have already committed still
+    /// completes.
     pub async fn cancel_migration(
         &self,
         container: &str,
@@ -51,17 +53,18 @@ impl Client {
         self.write(Method::POST, &path, options, None::<&()>).await
     }
 
-    /// What is left there; of a host that is not drained, how that would go.
+    /// Returns the container VMs that remain on a host. For a host that is not draining, returns
+    /// how a drain would move them.
     pub async fn host_drain(&self, host: &str) -> Result<HostDrainView, ClientError> {
         self.object(&format!("/v1/hosts/{}/drain", segment(host))).await
     }
 
-    /// The stored objects that only this host can reach.
+    /// Lists the stored objects that only this host can reach.
     pub async fn stranded_on_host(&self, host: &str) -> Result<StrandedView, ClientError> {
         self.get(&format!("/v1/hosts/{}/stranded", segment(host)), &[]).await
     }
 
-    /// It goes on until the host's maintenance is ended.
+    /// Starts draining a host. The drain lasts until the host leaves maintenance mode.
     pub async fn drain_host(
         &self,
         host: &str,
@@ -71,7 +74,7 @@ impl Client {
         self.write(Method::POST, &path, options, None::<&()>).await
     }
 
-    /// Readies it to be switched off, and does not do that.
+    /// Prepares a host for shutdown, but does not power it off.
     pub async fn shut_down_host(
         &self,
         host: &str,
@@ -82,12 +85,12 @@ impl Client {
         self.write(Method::POST, &path, options, Some(request)).await
     }
 
-    /// What should move there.
+    /// Returns the migrations recommended to balance a cluster.
     pub async fn advice(&self, cluster: &str) -> Result<AdviceView, ClientError> {
         self.get(&format!("/v1/clusters/{}/balance", segment(cluster)), &[]).await
     }
 
-    /// Begins as much of that as limits allow now.
+    /// Starts as many of the recommended migrations as the cluster's limits allow.
     pub async fn balance(
         &self,
         cluster: &str,

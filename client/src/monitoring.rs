@@ -1,4 +1,4 @@
-//! Summaries, observations of a container VM, and Prometheus.
+//! API calls for cell summaries, container VM logs and usage, and Prometheus.
 
 use crate::options::segment;
 use crate::{Asked, Client, ClientError, WriteOptions};
@@ -38,7 +38,7 @@ impl Client {
         self.object(&format!("/v1/container-vms/{}/placement", segment(container))).await
     }
 
-    /// The last `tail` lines of output.
+    /// Returns the last `tail` lines of a container's output.
     pub async fn logs(&self, container: &str, tail: u32) -> Result<LogsView, ClientError> {
         let path = format!("/v1/container-vms/{}/logs", segment(container));
         self.get(&path, &[("tail", tail.to_string())]).await
@@ -48,7 +48,7 @@ impl Client {
         self.object(&format!("/v1/container-vms/{}/usage", segment(container))).await
     }
 
-    /// The metrics of the first server that answers, in Prometheus format.
+    /// Returns the metrics of the first scheduler that responds, in Prometheus format.
     pub async fn metrics(&self) -> Result<String, ClientError> {
         crate::answer::text(self.send(Asked::Read, "/metrics", |request| request).await?).await
     }

@@ -1,4 +1,4 @@
-//! Container networks of endpoints: one method a call.
+//! API calls for the container networks of endpoints.
 
 use crate::options::{ListQuery, WriteOptions, segment};
 use crate::view::{ContainerNetworkRequest, ContainerNetworkView, ListView};
@@ -22,7 +22,7 @@ impl Client {
         self.object(&network(endpoint, name)).await
     }
 
-    /// One that is there and differs is refused.
+    /// Creates a container network. Fails if a network of that name exists with different settings.
     pub async fn set_container_network(
         &self,
         endpoint: &str,
@@ -33,7 +33,7 @@ impl Client {
         self.write(Method::PUT, &network(endpoint, name), options, Some(request)).await
     }
 
-    /// Only one that no container VM is on, running or not.
+    /// Deletes a container network. No container VM, running or stopped, may be attached to it.
     pub async fn delete_container_network(
         &self,
         endpoint: &str,

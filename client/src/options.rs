@@ -3,21 +3,21 @@
 use berth_model::IdempotencyKey;
 use berth_model::revision::OpaqueRevision;
 
-/// How a write is to be done.
+/// Options for a write request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WriteOptions {
-    /// Answer only once what was asked for is so, or cannot be.
+    /// Delays the response until the operation has completed or failed.
     pub wait: bool,
-    /// The same, but no longer than this.
+    /// Like `wait`, but for at most this many seconds.
     pub wait_seconds: Option<u64>,
-    /// Two writes with one key have one effect; drawn if absent.
+    /// Idempotency key: writes with the same key take effect once. Generated randomly if unset.
     pub key: Option<IdempotencyKey>,
-    /// End what runs; of meaning to deletes only.
+    /// Kills a running container VM in order to delete it. Applies only to deletes.
     pub force: bool,
-    /// Decide and explain, but change nothing; of meaning to placements only.
+    /// Decides and explains a placement without changing anything. Applies only to placements.
     pub dry_run: bool,
-    /// Only if the object was not changed since this revision: its `modified`, or any later one at
-    /// which it was read.
+    /// Makes the write conditional: it fails if the object has changed since this revision. Pass
+    /// the object's `modified` revision, or any later revision at which it was read.
     pub if_match: Option<OpaqueRevision>,
 }
 
@@ -31,7 +31,7 @@ impl WriteOptions {
         if_match: None,
     };
 
-    /// Waits for the outcome.
+    /// Returns options that wait for the outcome.
     pub fn waiting() -> Self {
         Self { wait: true, ..Self::default() }
     }
@@ -53,29 +53,31 @@ impl WriteOptions {
     }
 }
 
-/// What of a list is wanted.
+/// Filters and paging for a list request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ListQuery {
-    /// `name` or `name=value`; all must be there.
+    /// Required labels, each as `name` or `name=value`. All must match.
     pub labels: Vec<String>,
-    /// Of this endpoint only; of container VMs, images, migrations, placements, rules and volumes.
+    /// Filters by endpoint. Applies to container VMs, images, migrations, placements, rules and
+    /// volumes.
     pub endpoint: Option<String>,
-    /// On this host only; of container VMs, placements, datastores, networks, incidents, migrations.
+    /// Filters by host. Applies to container VMs, placements, datastores, networks, incidents and
+    /// migrations.
     pub host: Option<String>,
-    /// Of this cluster only; of hosts, container VMs, placements, incidents and migrations.
+    /// Filters by cluster. Applies to hosts, container VMs, placements, incidents and migrations.
     pub cluster: Option<String>,
-    /// In this state only; of hosts, container VMs, incidents and migrations.
+    /// Filters by state. Applies to hosts, container VMs, incidents and migrations.
     pub state: Option<String>,
-    /// Members to show, with dots between levels; all if there are none. The client's types demand
-    /// most members, so this is for what reads JSON itself.
+    /// JSON fields to return, as dotted paths, or all fields if empty. The typed views require most
+    /// fields, so this suits callers that parse the JSON themselves.
     pub fields: Vec<String>,
-    /// With what breaks each; of rules.
+    /// Includes each rule's violations. Applies only to rules.
     pub status: bool,
-    /// Objects on a page, 1 to 1,000.
+    /// Maximum number of objects per page, 1 to 1,000.
     pub limit: Option<u32>,
-    /// `next` of the page before.
+    /// Page token: the `next` value of the previous page.
     pub page: Option<String>,
-    /// Whatever the asked scheduler has, even while the cell has no leader.
+    /// Accepts the queried scheduler's possibly stale state, even if the cell has no leader.
     pub stale: bool,
 }
 
@@ -107,7 +109,7 @@ impl ListQuery {
     }
 }
 
-/// A name as one segment of a path.
+/// Percent-encodes a name as a single URL path segment.
 pub(crate) fn segment(name: &str) -> String {
     name.bytes().fold(String::new(), |mut text, byte| {
         if byte.is_ascii_alphanumeric() || b"-_.~".contains(&byte) {

@@ -1,4 +1,4 @@
-//! Placements and rules: one method a call.
+//! API calls for placements and rules.
 
 use crate::options::{ListQuery, WriteOptions, segment};
 use crate::view::{
@@ -9,7 +9,8 @@ use crate::{Client, ClientError};
 use reqwest::Method;
 
 impl Client {
-    /// Decides one request, a batch or a gang, as the request says; holds them if it says so.
+    /// Computes the placement of a single request, a batch or a gang, and reserves it if
+    /// `request.reserve` is set.
     pub async fn place(
         &self,
         request: &PlacementRequest,
@@ -18,7 +19,7 @@ impl Client {
         self.write(Method::POST, "/v1/placements", options, Some(request)).await
     }
 
-    /// Holds a place for one, `hold_seconds` long or until it is released.
+    /// Reserves capacity for one item, for `hold_seconds` or until it is released.
     pub async fn reserve(
         &self,
         item: PlacementItem,
@@ -34,7 +35,7 @@ impl Client {
         self.place(&request, options).await
     }
 
-    /// Holds places for many, each for itself.
+    /// Reserves capacity for several items, deciding each independently.
     pub async fn reserve_batch(
         &self,
         items: Vec<PlacementItem>,
@@ -50,7 +51,7 @@ impl Client {
         self.place(&request, options).await
     }
 
-    /// Holds places for all or for none.
+    /// Reserves capacity for all of the items or for none.
     pub async fn reserve_gang(
         &self,
         items: Vec<PlacementItem>,
@@ -77,7 +78,8 @@ impl Client {
         self.object(&format!("/v1/placements/{}", segment(id))).await
     }
 
-    /// Holds a place for so long from now, or until it is released.
+    /// Sets a reservation to expire `hold_seconds` from the current time, or to last until it is
+    /// released.
     pub async fn extend(
         &self,
         id: &str,
@@ -92,12 +94,12 @@ impl Client {
         self.delete(&format!("/v1/placements/{}", segment(id)), options).await
     }
 
-    /// With `status` in the query, each with what breaks it.
+    /// Lists rules. With `status` set in the query, includes each rule's violations.
     pub async fn rules(&self, query: &ListQuery) -> Result<ListView<RuleView>, ClientError> {
         self.get("/v1/rules", &query.query()).await
     }
 
-    /// `rule` is an id or a name (`endpoint/name` where it is not unique).
+    /// Fetches a rule by id or name. Use `endpoint/name` if the name is not unique.
     pub async fn rule(&self, rule: &str) -> Result<RuleView, ClientError> {
         self.object(&format!("/v1/rules/{}", segment(rule))).await
     }

@@ -1,4 +1,4 @@
-//! Calls on the cell's replicas. Each may be repeated until the change is complete.
+//! API calls for the cell's replicas. Each call may be repeated until the change is complete.
 
 use crate::options::WriteOptions;
 use crate::view::{ReplicaRequest, ReplicasView};

@@ -1,4 +1,4 @@
-//! An endpoint's policy and forced deletion, the Docker address, and the audit log.
+//! API calls for endpoint policies, forced endpoint deletion, the Docker address and the audit log.
 
 use crate::options::{WriteOptions, segment};
 use crate::view::{
@@ -32,7 +32,8 @@ impl Client {
         self.write(Method::PATCH, &path, options, Some(request)).await
     }
 
-    /// Deletes an endpoint with its objects. Call it again while it returns what is left.
+    /// Deletes an endpoint and its objects. Returns `Some` with the remaining objects while the
+    /// deletion is incomplete; call again until it returns `None`.
     pub async fn purge_endpoint(
         &self,
         endpoint: &str,
@@ -45,12 +46,13 @@ impl Client {
         self.write(Method::DELETE, &path, &WriteOptions::NONE, None::<&()>).await
     }
 
-    /// The Docker address of the first server that answers.
+    /// Returns the Docker API address of the first scheduler that responds.
     pub async fn docker_address(&self) -> Result<DockerAddressView, ClientError> {
         self.get("/v1/docker", &[]).await
     }
 
-    /// The audit log of the first server that answers. Each replica has its own; see [`Client::each`].
+    /// Returns the audit log of the first scheduler that responds. Each replica keeps its own log;
+    /// see [`Client::each`].
     pub async fn audit(&self, query: &AuditQuery) -> Result<AuditView, ClientError> {
         let parameters = [
             ("endpoint", query.endpoint.clone()),

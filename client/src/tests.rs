@@ -1,4 +1,4 @@
-//! Several schedulers, of which some cannot serve.
+//! Tests of the client's failover between schedulers, some of which cannot serve requests.
 
 use super::*;
 use crate::view::{GrantView, TokenRequest};
@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpSocket};
 
-/// Answers every request alike, and keeps them.
+/// A mock scheduler that sends a fixed response and records every request.
 struct Server {
     url: String,
     heard: Arc<Mutex<Vec<String>>>,
@@ -43,7 +43,7 @@ impl Server {
         Server { url, heard }
     }
 
-    /// One that has only this to say.
+    /// Starts a server that responds to every request with this problem document.
     async fn with_problem(status: u16, code: &str) -> Server {
         let body = format!(
             r#"{{"type": "urn:berth:problem:{code}", "title": "t", "status": {status}, "detail": "d",
@@ -96,7 +96,7 @@ async fn a_write_goes_on_under_its_key_to_a_scheduler_that_can_serve() {
 
 #[tokio::test]
 async fn of_several_failures_the_one_that_says_most_is_told() {
-    // The port is taken, and nobody listens there.
+    // Bind the port without listening, so that connections are refused.
     let port = TcpSocket::new_v4().unwrap();
     port.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let dead = format!("http://{}", port.local_addr().unwrap());
@@ -131,10 +131,10 @@ const NEWS: &str = "event: revision\nid: r7\ndata: {\"revision\": \"r7\", \"even
 
 #[tokio::test]
 async fn events_are_followed_past_schedulers_that_hang_or_have_none() {
-    // Connections are made, and nobody looks at them.
+    // A listener that completes TCP handshakes but never responds.
     let stuck = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let stuck = format!("http://{}", stuck.local_addr().unwrap());
-    // A stream that ends at once, as on a replica that has lost the others.
+    // A stream that ends immediately, as on a replica that is partitioned from its peers.
     let ending = Server::streaming("").await;
     let well = Server::streaming(NEWS).await;
     for first in [&stuck, &ending.url] {
@@ -157,7 +157,7 @@ async fn an_idle_connection_is_closed_by_the_client() {
             assert_ne!(stream.read_buf(&mut request).await.unwrap(), 0);
         }
         stream.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").await.unwrap();
-        // By default reqwest would keep it for 90 s.
+        // Shorter than the 90 s for which reqwest keeps an idle connection by default.
         tokio::time::timeout(Duration::from_secs(60), stream.read_buf(&mut request)).await
     };
     let (deleted, read) = tokio::join!(client.delete_cluster("edge", &WriteOptions::NONE), serve);

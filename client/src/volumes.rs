@@ -1,4 +1,4 @@
-//! Volumes, volume jobs and volume stores: one method per call.
+//! API calls for volumes, volume jobs and volume stores.
 
 use crate::options::{ListQuery, WriteOptions, segment};
 use crate::view::{
@@ -13,12 +13,12 @@ impl Client {
         self.get("/v1/volumes", &query.query()).await
     }
 
-    /// `volume` is an id or a name (`endpoint/name` where it is not unique).
+    /// Fetches a volume by id or name. Use `endpoint/name` if the name is not unique.
     pub async fn volume(&self, volume: &str) -> Result<VolumeView, ClientError> {
         self.object(&format!("/v1/volumes/{}", segment(volume))).await
     }
 
-    /// Makes it larger, or gives it other labels, also while it is mounted.
+    /// Grows a volume or replaces its labels. The volume may be mounted.
     pub async fn patch_volume(
         &self,
         volume: &str,
@@ -29,7 +29,7 @@ impl Client {
         self.write(Method::PATCH, &path, options, Some(request)).await
     }
 
-    /// Its files stay.
+    /// Removes a volume from the cell and keeps its files.
     pub async fn forget_volume(
         &self,
         volume: &str,
@@ -38,7 +38,7 @@ impl Client {
         self.delete(&format!("/v1/volumes/{}", segment(volume)), options).await
     }
 
-    /// Answers those that the cell did not know.
+    /// Imports existing volumes from a volume store. Returns the volumes that were new to the cell.
     pub async fn adopt_volumes(
         &self,
         request: &VolumeAdoption,
@@ -47,7 +47,7 @@ impl Client {
         self.write(Method::POST, "/v1/volumes", options, Some(request)).await
     }
 
-    /// Answers at once; the volume's `job` tells how far it is.
+    /// Starts a volume job without waiting for it. The volume's `job` field reports the progress.
     pub async fn start_volume_job(
         &self,
         volume: &str,
@@ -57,7 +57,8 @@ impl Client {
         self.write(Method::POST, &jobs(volume), options, Some(request)).await
     }
 
-    /// It may be too late for that, which its end tells.
+    /// Requests cancellation of a volume's job. The job may still complete; its final state shows
+    /// the outcome.
     pub async fn cancel_volume_job(
         &self,
         volume: &str,
@@ -66,7 +67,7 @@ impl Client {
         self.write(Method::DELETE, &jobs(volume), options, None::<&()>).await
     }
 
-    /// Those of an endpoint's volumes in one backup store, all at once.
+    /// Lists the backups of an endpoint's volumes in a backup store, without paging.
     pub async fn backups(
         &self,
         endpoint: &str,
@@ -76,7 +77,7 @@ impl Client {
         self.get(&path, &[("store", store.to_owned())]).await
     }
 
-    /// Begins a datastore's maintenance, and moves its volumes elsewhere.
+    /// Puts a datastore into maintenance mode and moves its volumes to other datastores.
     pub async fn drain_datastore(
         &self,
         datastore: &str,
@@ -86,7 +87,7 @@ impl Client {
         self.write(Method::POST, &drain(datastore), options, Some(request)).await
     }
 
-    /// What lies on a datastore.
+    /// Lists the objects that remain on a datastore.
     pub async fn datastore_drain(&self, datastore: &str) -> Result<DrainView, ClientError> {
         self.get(&drain(datastore), &[]).await
     }
@@ -117,7 +118,7 @@ impl Client {
         self.write(Method::PUT, &schedule(endpoint, name), options, Some(request)).await
     }
 
-    /// What it made stays.
+    /// Deletes a schedule and keeps the snapshots and backups that it created.
     pub async fn delete_volume_schedule(
         &self,
         endpoint: &str,
@@ -153,7 +154,7 @@ impl Client {
         self.write(Method::PUT, &store(endpoint, label), options, Some(request)).await
     }
 
-    /// Its volumes stay.
+    /// Deletes a volume store and keeps its volumes.
     pub async fn delete_volume_store(
         &self,
         endpoint: &str,

@@ -11,15 +11,15 @@ use prometheus::{
 /// Values of the label `api`.
 pub const DOCKER: &str = "docker";
 pub const PLACEMENT: &str = "placement";
-/// The route of a request that has none.
+/// Value of the `route` label for a request that matches no route.
 pub const NO_ROUTE: &str = "none";
-/// Kinds of streams to nodes, as the label `kind` names them.
+/// Values of the `kind` label for streams to nodes.
 pub const STREAM_KINDS: [&str; 20] = [
     "attach", "logs", "load", "signal", "resize", "stats", "exec", "errand", "freeze", "health",
     "disk_use", "save", "pull", "push", "make", "registry", "collect", "bring", "volumes", "nics",
 ];
 
-/// Values of the label `work` of volumes' jobs, as the model names them.
+/// Values of the `work` label for volume jobs. They match the job names in `berth_model`.
 const VOLUME_WORKS: [&str; 9] = [
     "snapshot",
     "removal of a snapshot",
@@ -31,33 +31,33 @@ const VOLUME_WORKS: [&str; 9] = [
     "clean-up",
     "removal of a backup",
 ];
-/// Values of their label `outcome`.
+/// Values of the `outcome` label for volume jobs.
 const VOLUME_OUTCOMES: [&str; 3] = ["done", "failed", "again"];
 
-/// Cheap to clone; every clone is the same metrics.
+/// Metrics of a scheduler's HTTP APIs. Cheap to clone; clones share the same metrics.
 #[derive(Clone, Debug)]
 pub struct ApiMetrics {
     requests: IntCounterVec,
     seconds: HistogramVec,
-    /// Requests whose answer has not begun.
+    /// Requests whose response has not started.
     pub in_flight: IntGauge,
     pub connections: IntGauge,
     pub connections_refused: IntCounter,
-    /// Connections taken out of HTTP by attach.
+    /// Docker connections that were hijacked from HTTP for attached streams.
     pub hijacked: IntGauge,
     streams_open: IntGaugeVec,
     streams_failed: IntCounterVec,
-    /// Streams of events that clients follow.
+    /// Open `/v1` event streams.
     pub event_streams: IntGauge,
-    /// Those that were cut, for their clients took nothing.
+    /// Event streams that were closed because the client read too slowly.
     pub event_streams_cut: IntCounter,
     volume_jobs: IntCounterVec,
-    /// Volumes that a schedule speaks of in vain.
+    /// Volumes whose scheduled snapshot or backup is overdue.
     pub volumes_overdue: IntGauge,
 }
 
 impl ApiMetrics {
-    /// Makes the metrics and registers them; fails when the registry has them already.
+    /// Creates and registers the metrics. Fails if they are already registered.
     pub fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
         let metrics = Self {
             requests: IntCounterVec::new(
@@ -167,13 +167,13 @@ impl ApiMetrics {
         Ok(metrics)
     }
 
-    /// Counts one answer; `seconds` from the request's head to the answer's.
+    /// Records a response. `seconds` is the time from the request headers to the response headers.
     pub fn answered(&self, api: &str, method: &str, route: &str, status: u16, seconds: f64) {
         self.requests.with_label_values(&[api, method, route, &status.to_string()]).inc();
         self.seconds.with_label_values(&[api, method, route]).observe(seconds);
     }
 
-    /// `outcome` is `done`, `failed` or `again`.
+    /// Counts a volume job attempt. `outcome` is `done`, `failed` or `again`.
     pub fn volume_job(&self, work: &str, outcome: &str) {
         self.volume_jobs.with_label_values(&[work, outcome]).inc();
     }

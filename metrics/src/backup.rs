@@ -6,23 +6,23 @@
 
 use prometheus::{IntCounter, IntGauge, Registry, Result};
 
-/// Cheap to clone.
+/// Metrics of automatic backups. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct BackupMetrics {
     pub written: IntCounter,
     pub failed: IntCounter,
     pub removed: IntCounter,
-    /// Of the newest, in bytes.
+    /// Size of the newest backup that this replica wrote, in bytes.
     pub bytes: IntGauge,
-    /// Of the newest in the directory, by any replica; -1 while there is none.
+    /// Age of the newest backup in the directory, from any replica, or -1 if there is no backup.
     pub age_seconds: IntGauge,
-    /// 0 while there is none.
+    /// Unix time of the newest backup, or 0 if there is no backup.
     pub newest_timestamp_seconds: IntGauge,
     pub interval_seconds: IntGauge,
 }
 
 impl BackupMetrics {
-    /// Makes the metrics and registers them; fails when the registry has them already.
+    /// Creates and registers the metrics. Fails if they are already registered.
     pub fn register(registry: &Registry) -> Result<Self> {
         let metrics = Self {
             written: IntCounter::new(

@@ -1,12 +1,13 @@
-//! The rules, dashboards and provisioning files of this crate's folder, for `berth monitoring`.
+//! The Prometheus rules, Grafana dashboards and provisioning files that `berth monitoring` writes,
+//! embedded from this crate.
 
-/// File name and content.
+/// Prometheus rule files, as pairs of file name and content.
 pub const RULES: [(&str, &str); 2] = [
     ("alerts.yml", include_str!("../rules/alerts.yml")),
     ("recording.yml", include_str!("../rules/recording.yml")),
 ];
 
-/// File name and content.
+/// Grafana dashboards, as pairs of file name and content.
 pub const DASHBOARDS: [(&str, &str); 5] = [
     ("fleet.json", include_str!("../dashboards/fleet.json")),
     ("cluster.json", include_str!("../dashboards/cluster.json")),
@@ -16,9 +17,9 @@ pub const DASHBOARDS: [(&str, &str); 5] = [
 ];
 
 pub const DASHBOARD_PROVIDER: &str = include_str!("../provisioning/dashboards/berth.yml");
-/// The folder that [`DASHBOARD_PROVIDER`] names.
+/// The dashboard folder that appears in [`DASHBOARD_PROVIDER`].
 pub const DASHBOARD_FOLDER: &str = "/etc/grafana/dashboards/berth";
 
 pub const DATA_SOURCE: &str = include_str!("../provisioning/datasources/berth.yml");
-/// The address that [`DATA_SOURCE`] names.
+/// The Prometheus URL that appears in [`DATA_SOURCE`].
 pub const PROMETHEUS_URL: &str = "http://localhost:9090";

@@ -1,13 +1,13 @@
-//! When the certificate of a process expires: `berth_certificate_*`, of schedulers and nodes alike.
+//! The certificate expiry metric of schedulers and nodes: `berth_certificate_*`.
 
 use prometheus::{PullingGauge, Registry, Result};
 
-/// Makes the metric and registers it; fails when the registry has it already.
+/// Creates and registers the metric. Fails if it is already registered.
 pub fn register(registry: &Registry, expires_at_ms: u64) -> Result<()> {
     register_with(registry, move || expires_at_ms)
 }
 
-/// The same for a certificate that may be renewed: `expires_at_ms` is asked at each scrape.
+/// Like [`register`], for a certificate that may be renewed: calls `expires_at_ms` at each scrape.
 pub fn register_with(
     registry: &Registry,
     expires_at_ms: impl Fn() -> u64 + Send + Sync + 'static,

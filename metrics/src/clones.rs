@@ -7,9 +7,9 @@ use prometheus::{HistogramOpts, HistogramVec, IntCounterVec, IntGauge, Opts, Reg
 /// The values of the label `boot`: the VM was restored and warmed up in advance, was restored on
 /// demand, or was booted.
 pub const BOOTS: [&str; 3] = ["spare", "restored", "cold"];
-/// Why one boots, as the label `reason` names it.
+/// Values of the `reason` label: why a VM was cold-booted.
 pub const REASONS: [&str; 6] = ["asked", "numa", "large", "off", "no-template", "failed"];
-/// What is made ahead, as the label `what` names it.
+/// Values of the `what` label: the kinds of object that are created in advance.
 pub const MADE: [&str; 2] = ["template", "spare"];
 
 #[derive(Clone, Debug)]
@@ -20,7 +20,7 @@ pub struct CloneMetrics {
     ready: IntGauge,
 }
 
-/// Counts for nobody.
+/// Creates unregistered metrics, which are never exported.
 impl Default for CloneMetrics {
     fn default() -> CloneMetrics {
         CloneMetrics::new().expect("names and labels are right, as a test shows")
@@ -28,7 +28,7 @@ impl Default for CloneMetrics {
 }
 
 impl CloneMetrics {
-    /// Registers all of them; fails if the registry holds them already.
+    /// Creates and registers the metrics. Fails if they are already registered.
     pub fn register(registry: &Registry) -> Result<CloneMetrics, prometheus::Error> {
         let metrics = CloneMetrics::new()?;
         crate::register(registry, metrics.boots.clone())?;
@@ -81,18 +81,18 @@ impl CloneMetrics {
         })
     }
 
-    /// A machine began from a template; `boot` is one of [`BOOTS`].
+    /// Counts a VM start. `boot` is one of [`BOOTS`].
     pub fn began(&self, boot: &str) {
         self.boots.with_label_values(&[boot]).inc();
     }
 
-    /// A machine boots; `reason` is one of [`REASONS`].
+    /// Counts a cold boot. `reason` is one of [`REASONS`].
     pub fn began_cold(&self, reason: &str) {
         self.began("cold");
         self.cold.with_label_values(&[reason]).inc();
     }
 
-    /// `what` is one of [`MADE`].
+    /// Records the time taken to create a template or a spare VM. `what` is one of [`MADE`].
     pub fn made(&self, what: &str, seconds: f64) {
         self.made.with_label_values(&[what]).observe(seconds);
     }

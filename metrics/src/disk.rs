@@ -1,8 +1,8 @@
-//! Metrics of the disk that a scheduler's log and snapshots are on: `berth_data_*`.
+//! Metrics of the disk that stores a scheduler's Raft log and snapshots: `berth_data_*`.
 
 use prometheus::{IntGauge, Registry, Result};
 
-/// Cheap to clone.
+/// Metrics of a scheduler's data disk. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct DiskMetrics {
     pub free_bytes: IntGauge,
@@ -11,7 +11,7 @@ pub struct DiskMetrics {
 }
 
 impl DiskMetrics {
-    /// Makes the metrics and registers them; fails when the registry has them already.
+    /// Creates and registers the metrics. Fails if they are already registered.
     pub fn register(registry: &Registry) -> Result<Self> {
         let metrics = Self {
             free_bytes: IntGauge::new(

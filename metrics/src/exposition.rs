@@ -9,7 +9,7 @@ use prometheus::{Encoder as _, Registry, TextEncoder};
 /// The media type of [`text`].
 pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// Everything in `registry`, as text.
+/// Encodes all metrics of `registry` in the Prometheus text format.
 pub fn text(registry: &Registry) -> Result<String, prometheus::Error> {
     let mut buffer = Vec::with_capacity(64 << 10);
     TextEncoder::new().encode(&registry.gather(), &mut buffer)?;

@@ -9,7 +9,7 @@ use prometheus::{IntCounter, IntGauge, IntGaugeVec, Registry};
 #[doc(hidden)]
 pub use crate::compat::in_fencing::*;
 
-/// How a host stands, as the label `standing` names it; exactly one is 1.
+/// Values of the `standing` label: the connectivity states of a host. Exactly one series is 1.
 pub const CONNECTIVITY_STATES: [&str; 3] = ["connected", "partitioned", "isolated"];
 
 #[derive(Clone)]
@@ -28,7 +28,7 @@ pub struct FencingMetrics {
 }
 
 impl FencingMetrics {
-    /// Registers all of them; fails if the registry holds them already.
+    /// Creates and registers the metrics. Fails if they are already registered.
     pub fn register(registry: &Registry) -> Result<FencingMetrics, prometheus::Error> {
         let metrics = FencingMetrics {
             standing: gauges(
@@ -94,19 +94,19 @@ impl FencingMetrics {
         Ok(metrics)
     }
 
-    /// `standing` is one of [`CONNECTIVITY_STATES`].
+    /// Sets the host's connectivity state, which must be one of [`CONNECTIVITY_STATES`].
     pub fn standing_is(&self, standing: &str) {
         for each in CONNECTIVITY_STATES {
             self.standing.with_label_values(&[each]).set(i64::from(each == standing));
         }
     }
 
-    /// What the keeper counted since it began.
+    /// Updates the counters to the totals that the keeper reports since its start.
     pub fn keeper_counted(&self, freezes: u64, kills: u64, obeyed: u64) {
         for (counter, count) in
             [(&self.freezes, freezes), (&self.kills, kills), (&self.obeyed, obeyed)]
         {
-            // Less than before: it is another keeper, and began anew.
+            // A lower total means that the keeper has restarted.
             if count < counter.get() {
                 counter.reset();
             }

@@ -52,7 +52,7 @@ pub struct FleetMetrics {
 }
 
 impl FleetMetrics {
-    /// Fails if the registry has them already.
+    /// Creates and registers the metrics. Fails if they are already registered.
     pub fn register(registry: &Registry) -> Result<Self> {
         let gauges = |name: &str, labels: &[&str], help: &str| {
             let gauges = GaugeVec::new(Opts::new(name, help), labels)?;

@@ -27,7 +27,8 @@ pub mod vm;
 
 pub use prometheus::{Error, IntCounter, IntGauge, Registry};
 
-/// Every metric is registered here, so that the reference can list those that have no series yet.
+/// Registers a metric. All metrics must go through this function, so that the generated reference
+/// also lists metrics that have no series yet.
 fn register(
     registry: &Registry,
     metric: impl prometheus::core::Collector + 'static,

@@ -11,9 +11,10 @@ use prometheus::{
 };
 use std::collections::BTreeMap;
 
-/// Where a session stands, as the label `state` names it; exactly one is 1.
+/// Values of the `state` label: the states of the node's session with the leader. Exactly one
+/// series is 1.
 pub const SESSION_STATES: [&str; 4] = ["waiting", "dialling", "registering", "registered"];
-/// Kinds of streams, as the label `kind` names them.
+/// Values of the `kind` label for streams.
 pub const STREAM_KINDS: [&str; 21] = [
     "attach",
     "logs",
@@ -37,7 +38,7 @@ pub const STREAM_KINDS: [&str; 21] = [
     "nics",
     "migration",
 ];
-/// Steps that an assignment makes the agent take, as the label `step` names them.
+/// Values of the `step` label: the actions that the node takes to reconcile with its assignment.
 pub const STEPS: [&str; 10] = [
     "start",
     "stop",
@@ -50,9 +51,9 @@ pub const STEPS: [&str; 10] = [
     "settle_migration",
     "report_migration",
 ];
-/// Where frames of the switch go, as the label `way` names it.
+/// Values of the `way` label: the destinations of frames that the switch forwards.
 pub const SWITCH_WAYS: [&str; 5] = ["cable", "host", "gateway", "answer", "uplink"];
-/// Why the switch drops frames, as the label `reason` names it.
+/// Values of the `reason` label: why the switch drops a frame.
 pub const SWITCH_LOSSES: [&str; 11] = [
     "unplugged",
     "tag",
@@ -111,7 +112,7 @@ pub struct NodeMetrics {
 }
 
 impl NodeMetrics {
-    /// Registers all of them; fails if the registry holds them already.
+    /// Creates and registers the metrics. Fails if they are already registered.
     pub fn register(registry: &Registry) -> Result<NodeMetrics, prometheus::Error> {
         let metrics = NodeMetrics {
             session_state: gauges(
@@ -369,7 +370,8 @@ impl NodeMetrics {
         .register(registry, self.switch_frames.clone())
     }
 
-    /// A series that appears only with its first event hides that event from `rate`.
+    /// Initializes the labelled series to 0, because `rate` misses the first event of a series that
+    /// did not exist before it.
     fn start_at_zero(&self) {
         self.session_is(SESSION_STATES[0]);
         for kind in STREAM_KINDS {
@@ -393,29 +395,29 @@ impl NodeMetrics {
         }
     }
 
-    /// `state` is one of [`SESSION_STATES`].
+    /// Sets the session state, which must be one of [`SESSION_STATES`].
     pub fn session_is(&self, state: &str) {
         for each in SESSION_STATES {
             self.session_state.with_label_values(&[each]).set(i64::from(each == state));
         }
     }
 
-    /// `reason` is `older` or `misfit`.
+    /// Counts a refused assignment update. `reason` is `older` or `misfit`.
     pub fn assignment_refused(&self, reason: &str) {
         self.assignments_refused.with_label_values(&[reason]).inc();
     }
 
-    /// `step` is one of [`STEPS`].
+    /// Counts a reconciliation action. `step` is one of [`STEPS`].
     pub fn step_taken(&self, step: &str) {
         self.steps.with_label_values(&[step]).inc();
     }
 
-    /// `kind` is one of [`STREAM_KINDS`].
+    /// Returns the gauge of open streams of `kind`, which is one of [`STREAM_KINDS`].
     pub fn streams_open(&self, kind: &str) -> IntGauge {
         self.streams_open.with_label_values(&[kind])
     }
 
-    /// `kind` is one of [`STREAM_KINDS`].
+    /// Counts a refused stream. `kind` is one of [`STREAM_KINDS`].
     pub fn stream_refused(&self, kind: &str) {
         self.streams_refused.with_label_values(&[kind]).inc();
     }
@@ -425,7 +427,8 @@ impl NodeMetrics {
         self.image_loads.with_label_values(&[result]).inc();
     }
 
-    /// `space` is capacity and free in bytes, if it is there and can be written.
+    /// Records a datastore probe. `space` is the capacity and free space in bytes, or `None` if the
+    /// datastore is missing or not writable.
     pub fn datastore_is(&self, name: &str, probe_seconds: f64, space: Option<(u64, u64)>) {
         let label = [name];
         self.datastore_probe.with_label_values(&label).set(probe_seconds);
@@ -441,13 +444,14 @@ impl NodeMetrics {
         self.lease_kept.with_label_values(&[datastore]).set(i64::from(kept));
     }
 
-    /// What the switch counted since it began, by [`SWITCH_WAYS`] and [`SWITCH_LOSSES`].
+    /// Updates the counters to the totals that the switch reports since its start, keyed by
+    /// [`SWITCH_WAYS`] and [`SWITCH_LOSSES`].
     pub fn switch_counted(&self, frames: &BTreeMap<String, u64>, dropped: &BTreeMap<String, u64>) {
         for (counters, counted) in [(&self.switch_frames, frames), (&self.switch_dropped, dropped)]
         {
             for (label, count) in counted {
                 let counter = counters.with_label_values(&[label.as_str()]);
-                // Less than before: it is another switch, and began anew.
+                // A lower total means that the switch has restarted.
                 if *count < counter.get() {
                     counter.reset();
                 }
@@ -456,7 +460,8 @@ impl NodeMetrics {
         }
     }
 
-    /// Counts what waits for `actor`: raised by who sends, lowered by who takes.
+    /// Returns the mailbox length gauge of `actor`. Senders increment it and the actor decrements
+    /// it.
     pub fn mailbox(&self, actor: &str) -> IntGauge {
         self.mailbox.with_label_values(&[actor])
     }

@@ -3,7 +3,7 @@
 use prometheus::process_collector::ProcessCollector;
 use prometheus::{IntGaugeVec, Opts, Registry, Result};
 
-/// Fails if the registry has them already.
+/// Creates and registers the metrics. Fails if they are already registered.
 pub fn register(registry: &Registry) -> Result<()> {
     let options = Opts::new("berth_build_info", "Always 1. `version` is the version of berth.");
     let build = IntGaugeVec::new(options, &["version"])?;

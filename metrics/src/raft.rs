@@ -54,7 +54,7 @@ pub struct RaftMetrics {
 const ROLES: [&str; 4] = ["leader", "follower", "candidate", "learner"];
 
 impl RaftMetrics {
-    /// Makes the metrics and registers them; fails when the registry has them already.
+    /// Creates and registers the metrics. Fails if they are already registered.
     pub fn register(registry: &Registry) -> Result<Self> {
         let proposals = counters(
             registry,
@@ -202,7 +202,7 @@ impl RaftMetrics {
         Ok(metrics)
     }
 
-    /// `role` is `leader`, `follower`, `candidate` or `learner`.
+    /// Sets the replica's role: `leader`, `follower`, `candidate` or `learner`.
     pub fn set_role(&self, role: &str) {
         for known in ROLES {
             self.role.with_label_values(&[known]).set(i64::from(known == role));

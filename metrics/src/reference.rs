@@ -65,7 +65,7 @@ fn the_metrics_reference_is_current() {
     expect_test::expect_file!["../../docs/reference/metrics.md"].assert_eq(&page);
 }
 
-/// The string literals below `path` that are metric names.
+/// Returns all string literals in the files below `path` that look like metric names.
 fn names_in(path: &Path) -> Vec<String> {
     if let Ok(entries) = std::fs::read_dir(path) {
         return entries.flat_map(|entry| names_in(&entry.unwrap().path())).collect();

@@ -1,6 +1,7 @@
 //! Exports a released metric under a second name, with plain label values.
 //!
-//! The released metric remains the only one that is updated, so the two cannot disagree.
+//! Only the released metric is updated and the second name is derived from it, so the two cannot
+//! disagree.
 
 use prometheus::core::{Collector, Desc};
 use prometheus::proto::MetricFamily;

@@ -2,8 +2,8 @@
 //!
 //! Guarantees: label values come from small fixed sets, and their series exist from startup. No
 //! label identifies a host, an endpoint or a container VM, so the number of series does not grow
-//! with the fleet. Datastores are the exception, because an operator must know which one needs
-//! attention.
+//! with the fleet. Datastores are the exception, because an operator must know which datastore
+//! needs attention.
 
 mod availability;
 mod datastores;
@@ -41,7 +41,8 @@ pub struct SchedulerMetrics {
     pub assignments_whole: IntCounter,
     pub reports: IntCounter,
     pub hosts_silenced: IntCounter,
-    /// Hosts that a restored cell has yet to hear from; nothing is touched meanwhile.
+    /// Hosts that have not answered the roll call after a restore. Until they have, no VM is
+    /// started, stopped or deleted.
     pub hosts_awaited: IntGauge,
     pub datastores: DatastoreMetrics,
     pub availability: AvailabilityMetrics,
@@ -62,37 +63,37 @@ pub struct SchedulerMetrics {
     mailbox_dropped: IntCounterVec,
 }
 
-/// Values of the label `outcome` of placements.
+/// Values of the `outcome` label for placement decisions about container VMs.
 const PLACEMENTS: [&str; 5] = ["datastore", "host", "displace", "nowhere", "rejected"];
-/// Values of the label `filter` of refusals.
+/// Values of the `filter` label: the placement filters that can reject a host.
 const FILTERS: [&str; 7] =
     ["availability", "rules", "capacity", "datastores", "networks", "quota", "admission"];
-/// Values of the label `step`.
+/// Values of the `step` label: the two choices of a placement.
 const STEPS: [&str; 2] = ["datastore", "host"];
-/// Values of the label `origin`.
+/// Values of the `origin` label: the components that propose commands.
 const ORIGINS: [&str; 5] = ["client", "planner", "placer", "dispatcher", "bootstrap"];
-/// Values of the label `planner`: what it decides about.
+/// Values of the `planner` label: the kind of object that a planner places.
 const PLANNERS: [&str; 2] = ["container_vms", "placements"];
-/// Values of the label `outcome` of decisions on placement requests.
+/// Values of the `outcome` label for the items of placement requests.
 const PLACEMENT_OUTCOMES: [&str; 3] = ["held", "told", "refused"];
-/// Values of the label `outcome` of placement requests.
+/// Values of the `outcome` label for whole placement requests.
 const PLACEMENT_REQUESTS: [&str; 8] =
     ["answered", "rejected", "full", "no_leader", "unknown", "too_large", "stopped", "low_space"];
-/// Values of the label `outcome` of submits.
+/// Values of the `outcome` label for submitted client commands.
 const SUBMITS: [&str; 8] =
     ["accepted", "rejected", "full", "no_leader", "unknown", "stopped", "too_large", "low_space"];
-/// Values of the label `state` of container VMs.
+/// Values of the `state` label for container VMs.
 const VM_STATES: [&str; 7] =
     ["pending", "created", "waiting", "starting", "running", "exited", "removing"];
-/// Values of the label `state` of hosts.
+/// Values of the `state` label for hosts.
 const HOST_STATES: [&str; 3] = ["connected", "silent", "maintenance"];
-/// Values of the label `reason`.
+/// Values of the `reason` label: why a node session ended.
 const ENDS: [&str; 5] = ["closed", "broken", "replaced", "redirected", "silent"];
-/// Values of the label `actor`.
+/// Values of the `actor` label for mailbox metrics.
 const ACTORS: [&str; 2] = ["dispatcher", "node_session"];
 
 impl SchedulerMetrics {
-    /// Makes the metrics and registers them; fails when the registry has them already.
+    /// Creates and registers the metrics. Fails if they are already registered.
     pub fn register(registry: &Registry) -> Result<Self> {
         let metrics = Self {
             placements: counters(
@@ -310,22 +311,24 @@ impl SchedulerMetrics {
         Ok(metrics)
     }
 
-    /// `outcome` is `datastore`, `host`, `displace`, `nowhere` or `rejected`.
+    /// Counts a placement decision. `outcome` is `datastore`, `host`, `displace`, `nowhere` or
+    /// `rejected`.
     pub fn placed(&self, outcome: &str) {
         self.placements.with_label_values(&[outcome]).inc();
     }
 
-    /// `filter` as the model names it.
+    /// Counts the hosts that a placement filter rejected. `filter` is its name in `berth_model`.
     pub fn refused(&self, filter: &str, hosts: u64) {
         self.refusals.with_label_values(&[filter]).inc_by(hosts);
     }
 
-    /// `step` is `datastore` or `host`.
+    /// Records the latency of a placement decision. `step` is `datastore` or `host`.
     pub fn decided(&self, step: &str, seconds: f64) {
         self.decisions.with_label_values(&[step]).observe(seconds);
     }
 
-    /// `planner` is `container_vms` or `placements`.
+    /// Counts decisions rejected because of a concurrent change. `planner` is `container_vms` or
+    /// `placements`.
     pub fn conflicts(&self, planner: &str, count: u64) {
         if count > 0 {
             self.conflicts.with_label_values(&[planner]).inc_by(count);
@@ -336,7 +339,7 @@ impl SchedulerMetrics {
         self.sync_seconds.observe(seconds);
     }
 
-    /// The metric handles of one placement worker.
+    /// Returns the metric handles for one placement worker.
     pub fn placer(&self) -> PlacerMetrics {
         let outcome = |outcome| self.placement_outcomes.with_label_values(&[outcome]);
         let request = |outcome| self.placement_requests.with_label_values(&[outcome]);
@@ -352,35 +355,38 @@ impl SchedulerMetrics {
         }
     }
 
-    /// `origin` is `client`, `planner`, `placer`, `dispatcher` or `bootstrap`.
+    /// Records a command's commit latency. `origin` is `client`, `planner`, `placer`, `dispatcher`
+    /// or `bootstrap`.
     pub fn committed(&self, origin: &str, seconds: f64) {
         self.commits.with_label_values(&[origin]).observe(seconds);
     }
 
-    /// `outcome` is `accepted`, `rejected`, `full`, `no_leader`, `unknown`, `stopped`, `too_large` or
-    /// `low_space`.
+    /// Counts a submitted client command. `outcome` is `accepted`, `rejected`, `full`, `no_leader`,
+    /// `unknown`, `stopped`, `too_large` or `low_space`.
     pub fn submitted(&self, outcome: &str) {
         self.submits.with_label_values(&[outcome]).inc();
     }
 
-    /// `state` as the model names it.
+    /// Sets the number of container VMs in `state`, which is the state's name in `berth_model`.
     pub fn set_container_vms(&self, state: &str, count: u64) {
         self.container_vms
             .with_label_values(&[state])
             .set(i64::try_from(count).unwrap_or(i64::MAX));
     }
 
-    /// `state` is `connected`, `silent` or `maintenance`.
+    /// Sets the number of hosts in `state`: `connected`, `silent` or `maintenance`.
     pub fn set_hosts(&self, state: &str, count: u64) {
         self.hosts.with_label_values(&[state]).set(i64::try_from(count).unwrap_or(i64::MAX));
     }
 
-    /// `reason` is `closed`, `broken`, `replaced`, `redirected` or `silent`.
+    /// Counts an ended node session. `reason` is `closed`, `broken`, `replaced`, `redirected` or
+    /// `silent`.
     pub fn session_ended(&self, reason: &str) {
         self.sessions_ended.with_label_values(&[reason]).inc();
     }
 
-    /// Messages that wait, and messages that were lost, of `dispatcher` or `node_session`.
+    /// Returns the mailbox length gauge and the dropped message counter of `actor`: `dispatcher` or
+    /// `node_session`.
     pub fn mailbox(&self, actor: &str) -> (IntGauge, IntCounter) {
         (self.mailbox.with_label_values(&[actor]), self.mailbox_dropped.with_label_values(&[actor]))
     }

@@ -8,25 +8,28 @@ use prometheus::{
     CounterVec, GaugeVec, HistogramOpts, HistogramVec, IntCounterVec, IntGaugeVec, Opts, Registry,
 };
 
-/// Parts of a start, as the label `phase` names them: the delta disk is made, others boot first, the
-/// hypervisor starts, the guest boots until its agent speaks, the agent sets up and starts the
-/// process, all of it together.
+/// Values of the `phase` label for a start: creating the delta disk, queueing behind other boots,
+/// launching the hypervisor, booting until the guest agent responds, setting up the process, and
+/// the total.
 pub const PHASES: [&str; 6] = ["delta", "queue", "launch", "boot", "setup", "total"];
-/// Parts of an end, as the label `phase` names them: the power goes off, the end is written down, it is told.
+/// Values of the `phase` label for the end of a run: powering off the VM, storing the exit status,
+/// and reporting it.
 pub const END_PHASES: [&str; 3] = ["power_off", "record", "tell"];
-/// What a run is doing, as the label `state` names it.
+/// Values of the `state` label: the states of a run on this node.
 pub const STATES: [&str; 7] =
     ["adopting", "preparing", "launching", "booting", "setting_up", "running", "ending"];
-/// What became of an order to start, as the label `outcome` names it.
+/// Values of the `outcome` label: the results of starting a run.
 pub const OUTCOMES: [&str; 3] = ["started", "failed", "adopted"];
 
-/// What this host was in a migration, and how that ended, as the labels `side` and `outcome` name them.
+/// Values of the `side` label: this host's role in a migration. [`MIGRATION_OUTCOMES`] lists the
+/// values of `outcome`.
 pub const MIGRATION_SIDES: [&str; 2] = ["source", "target"];
 pub const MIGRATION_OUTCOMES: [&str; 2] = ["moved", "stayed"];
-/// Parts of a migration, as the label `phase` names them: the guest is halted, all of it together.
+/// Values of the `phase` label for a migration: the time that the guest is paused, and the total
+/// duration.
 pub const MIGRATION_PHASES: [&str; 2] = ["downtime", "total"];
 
-/// Labels of every series of one container VM.
+/// Labels that every per-VM series has.
 const PER_VM_LABELS: [&str; 2] = ["container", "name"];
 
 #[derive(Clone)]
@@ -59,7 +62,7 @@ struct PerVmMetrics {
     hypervisor_memory: GaugeVec,
 }
 
-/// What a container VM used when it was last asked.
+/// A sample of a container VM's resource usage.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct VmSample {
     pub cpu_seconds: f64,
@@ -73,7 +76,7 @@ pub struct VmSample {
 }
 
 impl VmMetrics {
-    /// Registers all of them; fails if the registry holds them already.
+    /// Creates and registers the metrics. Fails if they are already registered.
     pub fn register(registry: &Registry) -> Result<VmMetrics, prometheus::Error> {
         let gauges = |name: &str, help: &str, labels: &[&str]| {
             let gauges = IntGaugeVec::new(Opts::new(name, help), labels)?;
@@ -193,8 +196,8 @@ impl VmMetrics {
         }
     }
 
-    /// A run went from one state to another; `None` is before and after its life here. Names are those of
-    /// [`STATES`].
+    /// Records a run's transition between two of [`STATES`]. `from` is `None` for a new run, and
+    /// `to` is `None` when the run ends or leaves this node.
     pub fn moved(&self, from: Option<&str>, to: Option<&str>) {
         if let Some(from) = from {
             self.states.with_label_values(&[from]).dec();
@@ -204,17 +207,17 @@ impl VmMetrics {
         }
     }
 
-    /// `phase` is one of [`PHASES`].
+    /// Records the duration of a start phase, one of [`PHASES`].
     pub fn phase_took(&self, phase: &str, seconds: f64) {
         self.start_phases.with_label_values(&[phase]).observe(seconds);
     }
 
-    /// `phase` is one of [`END_PHASES`].
+    /// Records the duration of an end phase, one of [`END_PHASES`].
     pub fn end_phase_took(&self, phase: &str, seconds: f64) {
         self.end_phases.with_label_values(&[phase]).observe(seconds);
     }
 
-    /// `outcome` is one of [`OUTCOMES`].
+    /// Counts a start. `outcome` is one of [`OUTCOMES`].
     pub fn began(&self, outcome: &str) {
         self.starts.with_label_values(&[outcome]).inc();
     }
@@ -224,12 +227,13 @@ impl VmMetrics {
         self.exits.with_label_values(&[result]).inc();
     }
 
-    /// One of [`MIGRATION_SIDES`], and one of [`MIGRATION_OUTCOMES`].
+    /// Counts a finished migration. `side` is one of [`MIGRATION_SIDES`], and `outcome` is one of
+    /// [`MIGRATION_OUTCOMES`].
     pub fn migration_ended(&self, side: &str, outcome: &str) {
         self.migrations.with_label_values(&[side, outcome]).inc();
     }
 
-    /// `phase` is one of [`MIGRATION_PHASES`].
+    /// Records the duration of a migration phase, one of [`MIGRATION_PHASES`].
     pub fn migration_took(&self, phase: &str, seconds: f64) {
         self.migration_phases.with_label_values(&[phase]).observe(seconds);
     }
@@ -242,7 +246,7 @@ impl VmMetrics {
         self.stalls.inc();
     }
 
-    /// One machine more, or one less.
+    /// Increments the number of hypervisor processes if `runs` is set, and otherwise decrements it.
     pub fn machine_runs(&self, runs: bool) {
         if runs { self.hypervisors.inc() } else { self.hypervisors.dec() }
     }
@@ -286,13 +290,14 @@ impl VmMetrics {
         self.each.hypervisor_memory.with_label_values(&labels).set(resident as f64);
     }
 
-    /// The run is over: its series vanish.
+    /// Removes a container VM's series when its run ends.
     pub fn forget(&self, container: &str, name: &str) {
         self.each.forget(container, name);
     }
 }
 
-/// Brings a counter to what was counted elsewhere. One that fell belongs to a new run.
+/// Advances a counter to an externally measured total. A lower total means a new run, and resets
+/// the counter.
 fn advance_counter(counters: &CounterVec, labels: &[&str], to: f64) {
     let counter = counters.with_label_values(labels);
     let by = to - counter.get();
@@ -361,7 +366,7 @@ impl PerVmMetrics {
     }
 
     fn forget(&self, container: &str, name: &str) {
-        // A series that was never shown cannot be removed, and that is as well.
+        // Ignore errors: removing a series that was never created fails harmlessly.
         let labels = [container, name];
         for gauges in
             [&self.memory, &self.memory_limit, &self.processes, &self.log, &self.hypervisor_memory]

@@ -1,23 +1,24 @@
-//! The envelope around everything that is stored: which format, which version of it, and a
-//! checksum.
+//! The envelope around all stored data: a format id, a format version and a checksum.
 //!
 //! ```text
 //! format u16 | version u16 | crc32 u32 of format, version and payload | payload   little-endian
 //! ```
 //!
-//! Guarantees: bytes of another format, of a version that the reader does not know, or damaged ones
-//! are an error and never half understood. Does not: know any format; each owner of one keeps its
-//! number and a frozen module per version.
+//! Guarantees: data with the wrong format, an unknown version or a bad checksum is rejected and
+//! never partly decoded.
+//!
+//! Does not: define any format. The owner of each format defines its id and keeps a frozen module
+//! per version.
 
 use std::ops::RangeInclusive;
 
-/// Names a stored format. Numbers are never used twice.
+/// The id of a stored format. Ids are never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Format(pub u16);
 
 const HEADER: usize = 8;
 
-/// Why stored bytes cannot be used.
+/// An error from opening an envelope.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EnvelopeError {
     #[error("stored record of {0} bytes is too short")]
@@ -47,7 +48,7 @@ pub fn seal(format: Format, version: u16, payload: &[u8]) -> Vec<u8> {
     sealed
 }
 
-/// Opens what [`seal`] made; answers the version and the payload.
+/// Validates an envelope created by [`seal`], and returns its version and payload.
 pub fn open(
     format: Format,
     supported: RangeInclusive<u16>,
@@ -62,7 +63,7 @@ pub fn open(
     if found != format.0 {
         return Err(EnvelopeError::WrongFormat { found, expected: format.0 });
     }
-    // The checksum goes first: a flipped bit in the version must not read as a newer release.
+    // Verify the checksum first, so that a corrupt version is not mistaken for a newer release.
     if u32::from_le_bytes([c0, c1, c2, c3]) != checksum(found, version, payload) {
         return Err(EnvelopeError::Damaged(format.0));
     }

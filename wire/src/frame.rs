@@ -1,22 +1,24 @@
-//! Frames on a byte stream: bytes go in as they come, whole frames come out.
+//! Length-prefixed framing of a byte stream.
 //!
 //! ```text
 //! length u32 | payload | crc32 u32 (of length and payload)       little-endian
 //! ```
 //!
-//! Guarantees: a frame over the link's limit is refused from its header, before its payload is
-//! buffered; a length alone sets little memory aside; a damaged frame is an error and ends the
-//! stream, for after it the borders of frames are unknown.
-//! Does no IO.
+//! Guarantees: a frame over the link's limit is rejected from its header, before its payload is
+//! buffered. A length prefix alone cannot cause a large allocation. A corrupt frame is an error and
+//! ends the stream, because later frame boundaries are unknown.
+//!
+//! Performs no I/O.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 const HEADER: usize = 4;
 const TRAILER: usize = 4;
-/// A frame up to so long gets its room at once. Few are longer.
+/// Frames up to this size, which is nearly all frames, get their buffer allocated as soon as the
+/// header arrives.
 const AT_ONCE: usize = 1 << 20;
 
-/// Why a byte stream is no stream of frames. After any of these the stream is useless.
+/// A framing error. The stream is unusable afterwards.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     #[error("frame of {length} bytes exceeds the link's limit of {limit}")]
@@ -25,7 +27,7 @@ pub enum FrameError {
     Damaged,
 }
 
-/// Makes one frame of a payload. Panics over 4 GiB, which no limit of a link allows.
+/// Encodes a payload as a frame. Panics if the payload exceeds 4 GiB, which no link limit allows.
 pub fn frame(payload: &[u8]) -> Bytes {
     let length = u32::try_from(payload.len()).expect("limits of links are far below 4 GiB");
     let mut frame = BytesMut::with_capacity(HEADER + payload.len() + TRAILER);
@@ -36,7 +38,7 @@ pub fn frame(payload: &[u8]) -> Bytes {
     frame.freeze()
 }
 
-/// Cuts a byte stream into frames. Holds at most one frame and what came behind it.
+/// Splits a byte stream into frames. Buffers at most one frame plus any bytes received after it.
 #[derive(Debug)]
 pub struct FrameDecoder {
     buffer: BytesMut,
@@ -44,12 +46,12 @@ pub struct FrameDecoder {
 }
 
 impl FrameDecoder {
-    /// `limit` bounds the payload of one frame in bytes.
+    /// Creates a decoder. `limit` is the maximum payload of a frame, in bytes.
     pub fn new(limit: usize) -> Self {
         Self { buffer: BytesMut::new(), limit }
     }
 
-    /// Changes the limit for frames that are not yet taken out.
+    /// Changes the payload limit for all frames not yet returned.
     pub fn set_limit(&mut self, limit: usize) {
         self.limit = limit;
     }
@@ -58,17 +60,19 @@ impl FrameDecoder {
         self.buffer.extend_from_slice(bytes);
     }
 
-    /// Where a reader may append what it reads, instead of [`Self::push`].
+    /// Returns the input buffer, so that a reader can append to it directly instead of calling
+    /// [`Self::push`].
     pub fn buffer_mut(&mut self) -> &mut BytesMut {
         &mut self.buffer
     }
 
-    /// Whether the stream could end here without cutting a frame.
+    /// Returns whether no bytes are buffered, so that the stream could end without truncating a
+    /// frame.
     pub fn is_empty(&self) -> bool {
         self.buffer.is_empty()
     }
 
-    /// The next whole frame's payload; `None` when more bytes are needed.
+    /// Returns the payload of the next complete frame, or `None` if more bytes are needed.
     #[expect(clippy::should_implement_trait, reason = "an iterator would end at None, this waits")]
     pub fn next(&mut self) -> Result<Option<Bytes>, FrameError> {
         let Some(header) = self.buffer.first_chunk::<HEADER>() else {
@@ -80,8 +84,9 @@ impl FrameDecoder {
         }
         let whole = HEADER + length + TRAILER;
         if self.buffer.len() < whole {
-            // Room for the rest at once, so that a frame is not copied again and again. The length of a
-            // long one is believed once half of it has come; until then the buffer doubles.
+            // Reserve space for the rest of the frame to avoid repeated copies. The length of a
+            // large frame is trusted only once half of the frame has arrived. Until then, the
+            // buffer grows by doubling.
             let missing = whole - self.buffer.len();
             if missing <= self.buffer.len().max(AT_ONCE) {
                 self.buffer.reserve(missing);

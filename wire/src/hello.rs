@@ -6,18 +6,19 @@
 
 use serde::{Deserialize, Serialize};
 
-/// What each side says first. This struct is frozen: it must decode for ever.
+/// The first message that each side sends. This struct is frozen: every release must be able to
+/// decode it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
     pub protocol_min: u16,
     pub protocol_max: u16,
-    /// Which build this is, for people to read.
+    /// Human-readable identifier of the sender's build.
     pub build: String,
-    /// Optional abilities, each a word.
+    /// Names of the optional features that the sender supports.
     pub features: Vec<String>,
 }
 
-/// Why two sides cannot talk.
+/// A failure to negotiate a protocol version.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HelloError {
     #[error(
@@ -29,7 +30,7 @@ pub enum HelloError {
     EmptyRange(u16, u16),
 }
 
-/// The highest protocol version that both sides speak.
+/// Returns the highest protocol version that both sides support.
 pub fn agree(ours: &Hello, theirs: &Hello) -> Result<u16, HelloError> {
     for hello in [ours, theirs] {
         if hello.protocol_min > hello.protocol_max {

@@ -13,7 +13,7 @@ use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
 const SCHEME: &str = "berth://";
 
-/// What a process is in its cell.
+/// The role of a certificate's subject in its cell.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Role {
     Scheduler,
@@ -22,7 +22,7 @@ pub enum Role {
     Switch,
     /// A person or program that administers the cell.
     Client,
-    /// A tenant: its id is the name of the endpoint that is theirs.
+    /// A tenant. The id is the name of the tenant's endpoint.
     Endpoint,
     /// A metrics collector. It reads metrics and service discovery, and nothing else.
     Monitor,
@@ -38,7 +38,7 @@ impl Role {
         Role::Endpoint,
         Role::Monitor,
     ];
-    /// All but tenants and monitors, who are let in only where they are named.
+    /// All roles except tenants and monitors, which a listener must allow explicitly.
     pub const OF_THE_CELL: [Role; 5] =
         [Role::Scheduler, Role::Node, Role::Keeper, Role::Switch, Role::Client];
 
@@ -61,7 +61,7 @@ impl fmt::Display for Role {
     }
 }
 
-/// One peer. Shown and parsed as `berth://<cell>/<role>/<id>`.
+/// The identity of a peer, formatted and parsed as `berth://<cell>/<role>/<id>`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Identity {
     pub cell: String,
@@ -69,15 +69,16 @@ pub struct Identity {
     pub id: String,
 }
 
-/// Who showed a certificate, and which of those that they were given.
+/// An authenticated peer: its identity, and the issue time of the certificate that it presented.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Peer {
     pub identity: Identity,
-    /// When it was issued, by the clock of the authority's machine; 0 where it does not say.
+    /// Issue time of the certificate in Unix milliseconds, by the CA machine's clock. 0 if the
+    /// certificate does not record it.
     pub issued_at_ms: u64,
 }
 
-/// Why a certificate or a URI names no peer of ours.
+/// An error from parsing or authorizing a peer's identity.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum IdentityError {
     #[error("{0:?} is not an identity of the form berth://<cell>/<role>/<id>")]
@@ -116,7 +117,7 @@ impl Identity {
         found.ok_or(IdentityError::Missing)?.parse()
     }
 
-    /// Checks that a peer is of our cell and has one of the allowed roles.
+    /// Checks that the peer belongs to `cell` and has a role in `allow`.
     pub fn admit(&self, cell: &str, allow: &[Role]) -> Result<(), IdentityError> {
         if self.cell != cell {
             return Err(IdentityError::WrongCell { peer: self.clone(), ours: cell.to_owned() });
@@ -129,7 +130,7 @@ impl Identity {
 }
 
 impl Peer {
-    /// Whom a certificate names. It must have been verified.
+    /// Reads the peer from a certificate, which the caller must already have verified.
     pub fn from_certificate(certificate: &CertificateDer<'_>) -> Result<Self, IdentityError> {
         let (_, parsed) =
             X509Certificate::from_der(certificate).map_err(|_| IdentityError::Unreadable)?;
@@ -137,7 +138,8 @@ impl Peer {
         Ok(Self { identity: Identity::read(&parsed)?, issued_at_ms })
     }
 
-    /// Whom the other end showed itself as, in a handshake that one of our configurations made.
+    /// Reads the peer from the certificate chain of a TLS handshake that used one of berth's
+    /// verifying configurations.
     pub fn of_handshake(shown: Option<&[CertificateDer<'_>]>) -> Result<Self, IdentityError> {
         let certificate = shown.and_then(|all| all.first()).ok_or(IdentityError::Missing)?;
         Self::from_certificate(certificate)
@@ -169,7 +171,8 @@ impl FromStr for Identity {
     }
 }
 
-/// Letters, digits, `-`, `_` and `.`, up to 128 of them: safe in a URI and in a file name.
+/// Returns whether `text` is 1 to 128 letters, digits, `-`, `_` or `.`, and so is safe in a URI and
+/// a file name.
 pub(crate) fn is_word(text: &str) -> bool {
     !text.is_empty()
         && text.len() <= 128

@@ -1,7 +1,7 @@
 //! TCP keepalive. A machine that loses power does not close its connections, so the kernel probes
-//! idle ones.
+//! idle connections.
 //!
-//! Guarantees: a read from such a peer fails after 25 seconds.
+//! Guarantees: a read from a dead peer fails after 25 seconds.
 //!
 //! Does not: limit how long sent data may stay unacknowledged. The kernel gives up after about 15
 //! minutes.
@@ -11,13 +11,13 @@ use std::io;
 use std::os::fd::AsFd;
 use std::time::Duration;
 
-/// How long a connection is quiet before the first question.
+/// Idle time before the first keepalive probe (`TCP_KEEPIDLE`).
 const IDLE: Duration = Duration::from_secs(10);
 const INTERVAL: Duration = Duration::from_secs(5);
-/// Questions in a row that may go unanswered.
+/// Number of consecutive unanswered probes after which the connection fails (`TCP_KEEPCNT`).
 const PROBES: u32 = 3;
 
-/// For a TCP connection, at whichever end.
+/// Enables keepalive on a TCP socket, on the client or the server side.
 pub fn set(tcp: impl AsFd) -> io::Result<()> {
     let tcp = tcp.as_fd();
     sockopt::set_tcp_keepidle(tcp, IDLE)?;

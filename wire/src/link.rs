@@ -1,10 +1,11 @@
-//! A link: typed messages in frames over mutual TLS, opened by a Hello.
+//! A link: typed, framed messages over mutual TLS, opened by a Hello exchange.
 //!
-//! Guarantees: `receive` may be cancelled and called again without losing a message; a link that the
-//! peer closed in order ends with `None`, one that was cut ends with an error. Messages over the
-//! link's limit are refused on both sides. It fails once the peer's certificate is revoked.
-//! Does not: retry, reconnect or queue. A cancelled `send` may have written half a frame: drop the
-//! link.
+//! Guarantees: `receive` is cancel-safe. It returns `None` after a graceful close by the peer, and
+//! an error after an abrupt disconnect. Both sides reject messages over the link's limit. A link
+//! fails once the peer's certificate is revoked.
+//!
+//! Does not: retry, reconnect or queue. A cancelled `send` may have written half a frame, so the
+//! link must then be dropped.
 
 use std::io;
 use std::time::Duration;
@@ -23,15 +24,15 @@ use crate::identity::IdentityError;
 use crate::presence::Presence;
 use crate::tls::RevocationCheck;
 
-/// Bound of one message in bytes until [`Link::set_limit`] says otherwise.
+/// Default maximum message size, in bytes. See [`Link::set_limit`].
 pub const DEFAULT_LIMIT: usize = 16 << 20;
-/// Bound of a Hello: nothing larger is read from a peer whose protocol is unknown.
+/// Maximum size of a Hello, which caps what is read from a peer before its protocol is known.
 const HELLO_LIMIT: usize = 16 << 10;
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
-/// How much one read may add to the buffer at least.
+/// Minimum free buffer space for each read.
 const READ_CHUNK: usize = 64 << 10;
 
-/// Why a link failed. After any of these the link is useless.
+/// A link failure. The link is unusable afterwards.
 #[derive(Debug, thiserror::Error)]
 pub enum LinkError {
     #[error("connection failed")]
@@ -65,14 +66,14 @@ pub struct Link {
     receiver: LinkReceiver,
 }
 
-/// The sending half.
+/// The sending half of a [`Link`].
 #[derive(Debug)]
 pub struct LinkSender {
     stream: WriteHalf<TlsStream<TcpStream>>,
     limit: usize,
 }
 
-/// The receiving half.
+/// The receiving half of a [`Link`].
 #[derive(Debug)]
 pub struct LinkReceiver {
     stream: ReadHalf<TlsStream<TcpStream>>,
@@ -97,28 +98,30 @@ impl Link {
         }
     }
 
-    /// Bounds one message in bytes, in both directions.
+    /// Sets the maximum message size in bytes, for both directions.
     pub fn set_limit(&mut self, limit: usize) {
         self.sender.limit = limit;
         self.receiver.set_limit(limit);
     }
 
-    /// Lets [`Self::hung_up`] hear of the peer's end, for one more open file.
+    /// Enables [`Self::hung_up`] to detect that the peer has closed the connection. Costs one more
+    /// file descriptor.
     pub fn watch(&mut self, presence: Presence) {
         self.receiver.presence = presence;
     }
 
-    /// As [`LinkReceiver::hung_up`].
+    /// See [`LinkReceiver::hung_up`].
     pub async fn hung_up(&self) {
         self.receiver.hung_up().await;
     }
 
-    /// Opens the link; both sides call it first. Answers the protocol version to speak.
+    /// Exchanges Hellos and returns the negotiated protocol version. Both sides must call this
+    /// first.
     pub async fn hello(&mut self, ours: &Hello) -> Result<u16, LinkError> {
         Ok(self.exchange_hello(ours).await?.0)
     }
 
-    /// As [`Self::hello`], and answers what the peer said.
+    /// Like [`Self::hello`], but also returns the peer's Hello.
     pub async fn exchange_hello(&mut self, ours: &Hello) -> Result<(u16, Hello), LinkError> {
         let limit = self.receiver.limit;
         self.receiver.set_limit(HELLO_LIMIT);
@@ -137,17 +140,17 @@ impl Link {
         self.sender.send(message).await
     }
 
-    /// The next message; `None` when the peer closed the link in order.
+    /// Returns the next message, or `None` if the peer closed the link gracefully.
     pub async fn receive<T: DeserializeOwned>(&mut self) -> Result<Option<T>, LinkError> {
         self.receiver.receive().await
     }
 
-    /// As [`Self::receive`], not decoded.
+    /// Like [`Self::receive`], but returns the undecoded payload.
     pub async fn receive_bytes(&mut self) -> Result<Option<Bytes>, LinkError> {
         self.receiver.receive_bytes().await
     }
 
-    /// Sends a message that is encoded already, or plain bytes.
+    /// Sends an already encoded message, or raw bytes.
     pub async fn send_bytes(&mut self, payload: &[u8]) -> Result<(), LinkError> {
         self.sender.send_bytes(payload).await
     }
@@ -156,13 +159,13 @@ impl Link {
         (self.sender, self.receiver)
     }
 
-    /// What carries it.
+    /// Returns the underlying TLS stream.
     #[cfg(test)]
     pub(crate) fn into_stream(self) -> TlsStream<TcpStream> {
         self.receiver.stream.unsplit(self.sender.stream)
     }
 
-    /// Closes our direction in order.
+    /// Gracefully closes the sending direction.
     pub async fn close(&mut self) -> Result<(), LinkError> {
         self.sender.close().await
     }
@@ -173,7 +176,7 @@ impl LinkSender {
         self.send_bytes(&codec::encode(message)).await
     }
 
-    /// Sends a message that is encoded already, or plain bytes.
+    /// Sends an already encoded message, or raw bytes.
     pub async fn send_bytes(&mut self, payload: &[u8]) -> Result<(), LinkError> {
         if payload.len() > self.limit {
             return Err(LinkError::TooLong { length: payload.len(), limit: self.limit });
@@ -182,26 +185,26 @@ impl LinkSender {
         self.stream.flush().await.map_err(LinkError::Io)
     }
 
-    /// Closes this direction in order: the peer's `receive` then answers `None`.
+    /// Gracefully closes the sending direction. The peer's `receive` then returns `None`.
     pub async fn close(&mut self) -> Result<(), LinkError> {
         self.stream.shutdown().await.map_err(LinkError::Io)
     }
 }
 
 impl LinkReceiver {
-    /// Bounds the messages that are yet to come, in bytes.
+    /// Sets the maximum size of subsequent messages, in bytes.
     pub fn set_limit(&mut self, limit: usize) {
         self.limit = limit;
         self.decoder.set_limit(limit);
     }
 
-    /// Resolves once the peer has closed its direction, though messages may wait. Only on a link that
-    /// is watched, see [`Link::watch`].
+    /// Resolves once the peer has closed its sending direction, even if messages are still unread.
+    /// Works only after [`Link::watch`].
     pub async fn hung_up(&self) {
         self.presence.hung_up().await;
     }
 
-    /// The next message; `None` when the peer closed the link in order. May be cancelled.
+    /// Returns the next message, or `None` if the peer closed the link gracefully. Cancel-safe.
     pub async fn receive<T: DeserializeOwned>(&mut self) -> Result<Option<T>, LinkError> {
         match self.receive_bytes().await? {
             Some(payload) => Ok(Some(codec::decode(&payload, self.limit)?)),
@@ -209,13 +212,13 @@ impl LinkReceiver {
         }
     }
 
-    /// As [`Self::receive`], not decoded.
+    /// Like [`Self::receive`], but returns the undecoded payload.
     pub async fn receive_bytes(&mut self) -> Result<Option<Bytes>, LinkError> {
         loop {
             if let Some(payload) = self.decoder.next()? {
                 return Ok(Some(payload));
             }
-            // The decoder owns the buffer, so what a cancelled read took in is not lost.
+            // Read directly into the decoder's buffer, so that cancellation loses no bytes.
             let buffer = self.decoder.buffer_mut();
             buffer.reserve(READ_CHUNK);
             if self.standing.has_ended() {

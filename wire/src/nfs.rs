@@ -9,14 +9,16 @@ use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::time::Duration;
 
 const PORT: u16 = 2049;
-/// Bit of a length: no other piece follows.
+/// The last-fragment bit of an RPC record marker.
 const LAST: u32 = 1 << 31;
-/// Our only call on its connection: its number, RPC 2, NFS 4, procedure 0, and nobody's credentials.
+/// The RPC call message: XID 1, CALL, RPC version 2, the NFS program, version 4, procedure 0
+/// (NULL), and `AUTH_NONE`.
 const CALL: [u32; 10] = [1, 0, 2, 100_003, 4, 0, 0, 0, 0, 0];
-/// What an answer begins with, behind its length: the number, and that it is one.
+/// Expected start of the RPC reply, after the record marker: XID 1 and the message type REPLY.
 const ANSWER: [u8; 8] = [0, 0, 0, 1, 0, 0, 0, 1];
 
-/// Blocks, for the connection and for the answer at most so long each.
+/// Sends a NULL call to an NFS server and blocks for the reply. `timeout` applies separately to
+/// connecting and to reading the reply.
 pub fn ask(server: Ipv4Addr, patience: Duration) -> io::Result<()> {
     ask_at((server, PORT).into(), patience)
 }
@@ -31,7 +33,7 @@ fn ask_at(address: SocketAddr, patience: Duration) -> io::Result<()> {
     match stream.read_exact(&mut answer) {
         Ok(()) if answer[4..] == ANSWER => Ok(()),
         Ok(()) => Err(io::Error::other("it is not an NFS server")),
-        // The kernel's word for a time that is over.
+        // The kernel reports an expired read timeout as `EAGAIN`.
         Err(error) if error.kind() == ErrorKind::WouldBlock => Err(ErrorKind::TimedOut.into()),
         Err(error) => Err(error),
     }
@@ -42,7 +44,7 @@ mod tests {
     use super::*;
     use std::net::TcpListener;
 
-    /// What is found where a server has said this to a call.
+    /// Probes a mock server that responds with `reply`, and returns the result.
     fn check(said: &'static [u8]) -> Result<(), ErrorKind> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let address = listener.local_addr().unwrap();

@@ -1,60 +1,63 @@
-//! Bugs on purpose, to see whether the simulator finds them.
+//! Deliberately injected bugs, which test whether the simulator detects them.
 //!
-//! Guarantees: without feature `planted`, which only development builds switch on, [`is`] is a
-//! constant `false` and nothing of a bug is built. With it, each thread has its own, none at first.
+//! Guarantees: without the `planted` feature, which only development builds enable, [`is`] is
+//! constant `false` and no bug code is compiled in. With the feature, the active bug is
+//! thread-local and initially `None`.
 
 /// A plausible bug, injected at the place where it would occur.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
-    /// Votes and acknowledgements leave before what they promise is on disk.
+    /// Raft votes and acknowledgements are sent before the state that they promise is synced to
+    /// disk.
     PromiseBeforeSync,
-    /// A command is answered with what another entry at its index brought.
+    /// A command receives the result of a different entry that was committed at its log index.
     AnswerOfAnother,
-    /// A read is confirmed without asking the leader.
+    /// A read is served without confirming the read index with the leader.
     StaleRead,
-    /// Readers hear that an index is applied before they are shown its state.
+    /// Readers are notified that an index is applied before its state is published.
     StateLate,
-    /// After a restart the last entry of a snapshot is applied again.
+    /// After a restart, the last entry of a snapshot is applied again.
     AppliedTwice,
-    /// A snapshot claims an entry that it does not hold.
+    /// A snapshot's index covers an entry that the snapshot does not contain.
     SnapshotAhead,
-    /// A snapshot has its name before its bytes are on disk.
+    /// A snapshot file gets its final name before its contents are synced to disk.
     SnapshotUnsynced,
-    /// A command that may have been applied is sent to the next leader again.
+    /// A command that may already have been applied is forwarded again to the next leader.
     ForwardedAgain,
-    /// What a node saw counts whatever run it was of.
+    /// A node's report is accepted without checking the epoch of the run that it describes.
     EpochUnchecked,
-    /// The planner's word is taken: apply does not look whether there is room.
+    /// The state machine trusts the planner and applies a placement without checking capacity.
     CapacityUnchecked,
-    /// As many container VMs as are asked for.
+    /// Container VMs are created without checking the quota.
     QuotaUnchecked,
-    /// A command under a key that was used is carried out again.
+    /// A command with an already used idempotency key is executed again.
     KeyForgotten,
-    /// Some things happen without an event.
+    /// Some state changes emit no event.
     EventDropped,
-    /// A node deletes the disk of what still runs.
+    /// A node deletes the disk of a VM that is still running.
     DiscardedRunning,
-    /// The leader counts itself before its own disk has the entry.
+    /// The leader counts itself towards the quorum before it has synced the entry to its own disk.
     CommitBeforeSync,
-    /// A node does what a leader says that is none any more.
+    /// A node accepts an assignment from a deposed leader.
     OlderObeyed,
-    /// After a restart the group is the one before the last snapshot.
+    /// After a restart, the Raft membership reverts to its state before the last snapshot.
     GroupForgotten,
-    /// Nobody tells a removed replica that it was.
+    /// A removed replica is never notified of its removal.
     RemovalUntold,
-    /// A host is believed about what runs on another.
+    /// A host's report about a VM that runs on another host is accepted.
     AnyHostBelieved,
-    /// The leader stamps by its own clock, whatever it shows.
+    /// The leader timestamps entries with its own wall clock, without checking it against the other
+    /// replicas' clocks.
     ClockBelieved,
     /// A refused request is not retried when a host has free capacity.
     HopeForgotten,
-    /// A replica that lost its disk votes as if it had promised nothing.
+    /// A replica that lost its disk votes as if it had never voted or acknowledged entries.
     PromiseForgotten,
-    /// What a log holds at its start counts as synced, though the last sync failed.
+    /// The log's contents at startup are treated as synced, even though the last fsync failed.
     FsyncBelieved,
-    /// A starting container VM gets its volumes even if another one writes to them.
+    /// A starting container VM gets its volumes even if another VM is writing to them.
     VolumesShared,
-    /// Nobody remembers who has which address.
+    /// IP address allocations are not recorded.
     LeasesForgotten,
     /// A container VM that fails over is offered only hosts of its own cluster.
     FailoverStaysHome,
@@ -104,13 +107,13 @@ thread_local! {
     static PLANTED: std::cell::Cell<Option<Bug>> = const { std::cell::Cell::new(None) };
 }
 
-/// This thread has this bug from now on, and no other.
+/// Sets the injected bug of the current thread, replacing any previous bug.
 #[cfg(feature = "planted")]
 pub fn plant(bug: Option<Bug>) {
     PLANTED.set(bug);
 }
 
-/// What another thread calls to have the bug that this one has.
+/// Returns a closure that another thread calls to inherit the current thread's injected bug.
 #[cfg(feature = "planted")]
 pub fn carried() -> impl Fn() + Copy + Send {
     let bug = PLANTED.get();

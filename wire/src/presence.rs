@@ -1,5 +1,5 @@
-//! Detects whether the peer of a TCP connection is still there, while other tasks read and write
-//! the connection.
+//! Detects that the peer of a TCP connection has disconnected, while other tasks read and write the
+//! connection.
 //!
 //! Does not: know more than the kernel (see [`crate::keepalive`]). A peer that vanished while
 //! sending into a full connection is detected only after some minutes.
@@ -12,10 +12,11 @@ use std::time::Duration;
 use tokio::io::Interest;
 use tokio::net::TcpStream;
 
-/// Work that takes longer is given up once nobody is there who wants it.
+/// Minimum time that work may run before it is cancelled because its peer has disconnected.
 const GRACE_PERIOD: Duration = Duration::from_secs(10);
 
-/// A second handle of a connection's socket, which holds it open. Without one, nothing is heard.
+/// A duplicate descriptor of a connection's socket, for detecting a disconnect. It keeps the socket
+/// open. The default value has no descriptor and never reports a disconnect.
 #[derive(Debug, Default)]
 pub struct Presence(Option<OwnedFd>);
 
@@ -24,19 +25,20 @@ impl Presence {
         Self(tcp.as_fd().try_clone_to_owned().ok())
     }
 
-    /// Resolves once the peer has closed its side, whatever waits to be read.
+    /// Resolves once the peer has closed its sending direction, even if data is still unread.
     pub async fn hung_up(&self) {
         self.closed(Interest::READABLE).await;
     }
 
-    /// Resolves once nothing reaches the peer any more, who may have closed its side long before.
+    /// Resolves once writes can no longer reach the peer. A half-close by the peer does not count.
     pub async fn lost(&self) {
         self.closed(Interest::WRITABLE).await;
     }
 
     async fn closed(&self, way: Interest) {
         if self.watch_socket(way).await.is_err() {
-            // The socket cannot be watched; a write that fails will tell instead.
+            // The socket cannot be watched, so never resolve. A failed write will reveal the
+            // disconnect instead.
             std::future::pending::<()>().await;
         }
     }
@@ -49,7 +51,8 @@ impl Presence {
             if ready.is_read_closed() || ready.is_write_closed() || ready.is_error() {
                 return Ok(());
             }
-            // Others read and write; look again only when something new comes.
+            // Clear the readiness flag, so that the loop sleeps until the next event. Other tasks
+            // do the actual I/O.
             let nothing = || Err::<(), _>(io::ErrorKind::WouldBlock.into());
             if let Err(error) = socket.try_io(way, nothing)
                 && error.kind() != io::ErrorKind::WouldBlock
@@ -60,7 +63,8 @@ impl Presence {
     }
 }
 
-/// What comes of `work` that is done for a peer; `None` if it takes long and the peer is `gone`.
+/// Runs `work` on behalf of a peer. Cancels it and returns `None` if `gone` resolves after the
+/// grace period.
 pub async fn unless_gone<T>(
     work: impl Future<Output = T>,
     gone: impl Future<Output = ()>,

@@ -42,12 +42,12 @@ pub use server_verifier::{AnyCertificate, CertificatePolicy, ServerVerifier};
 pub use trust::{Pin, Trust};
 use verifier::{ClientVerifier, PeerVerifier};
 
-/// A peer that does not finish its handshake in this time is cut.
+/// Timeout for a peer to complete the TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// With fewer days left, a certificate is to be renewed.
+/// A certificate is due for renewal when it has fewer than this many days left.
 const RENEWAL_DAYS: u64 = 30;
 
-/// Where a process finds its certificate. All PEM.
+/// Paths of a process's CA certificate, own certificate and private key, all in PEM format.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TlsFiles {
     pub ca: PathBuf,
@@ -55,7 +55,7 @@ pub struct TlsFiles {
     pub key: PathBuf,
 }
 
-/// Why a process has no identity to speak with.
+/// An error from loading or replacing a process's TLS credentials.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
     #[error("cannot read {path}; it must be a PEM file from the cell's certificate authority")]
@@ -104,7 +104,8 @@ pub enum TlsError {
     },
 }
 
-/// What a process needs to speak and be spoken to in its cell. Cheap to clone.
+/// A process's TLS credentials and configurations for connecting to and accepting peers of its
+/// cell. Cheap to clone.
 #[derive(Clone)]
 pub struct Tls {
     inner: Arc<Inner>,
@@ -115,7 +116,7 @@ struct Inner {
     material: Material,
     server_any: Arc<rustls::ServerConfig>,
     client_any: Arc<rustls::ClientConfig>,
-    /// One per role that can be expected, in the order of [`Role::ALL`].
+    /// A client configuration for each expected server role, in the order of [`Role::ALL`].
     client_by_role: [Arc<rustls::ClientConfig>; Role::ALL.len()],
 }
 
@@ -126,7 +127,7 @@ impl Debug for Tls {
 }
 
 impl Tls {
-    /// Reads the files and checks that they fit together.
+    /// Loads the files, and checks that the CA issued the certificate and that the key matches it.
     pub fn load(files: &TlsFiles) -> Result<Self, TlsError> {
         let material = Material::load(files)?;
         let identity = material.identity.clone();
@@ -148,28 +149,28 @@ impl Tls {
         Ok(Self { inner: Arc::new(inner) })
     }
 
-    /// Who this process is.
+    /// Returns the identity in this process's certificate.
     pub fn identity(&self) -> &Identity {
         &self.inner.identity
     }
 
-    /// When the certificate of this process was issued, in milliseconds since 1970.
+    /// Returns the issue time of this process's certificate, in Unix milliseconds.
     pub fn issued_at_ms(&self) -> u64 {
         self.inner.material.issued_at_ms
     }
 
-    /// When it expires, likewise.
+    /// Returns the expiry time of this process's certificate, in Unix milliseconds.
     pub fn expires_at_ms(&self) -> u64 {
         self.inner.material.own.expires_at_ms()
     }
 
-    /// How many days are left until then, if it is time to renew it.
+    /// Returns the days until the certificate expires, or `None` if it is not yet due for renewal.
     pub fn days_to_renew(&self, now_ms: u64) -> Option<u64> {
         let days = self.expires_at_ms().saturating_sub(now_ms) / (24 * 60 * 60 * 1000);
         (days < RENEWAL_DAYS).then_some(days)
     }
 
-    /// From now on these certificates count no longer, and no others: each call names all of them.
+    /// Replaces the set of revoked certificates. Each call must pass the complete set.
     pub fn revoke(&self, revoked: Revoked) {
         self.inner.material.revoked.send_if_modified(|held| {
             let changes = **held != revoked;
@@ -180,7 +181,7 @@ impl Tls {
         });
     }
 
-    /// Every authority that this process trusts, in PEM.
+    /// Returns all CA certificates that this process trusts, as PEM.
     pub fn authorities_pem(&self) -> &str {
         &self.inner.material.authorities_pem
     }
@@ -191,7 +192,8 @@ impl Tls {
         self.inner.material.pin
     }
 
-    /// For HTTP servers: demands a certificate of our cell, of any role but a tenant's.
+    /// Returns a configuration for HTTP servers that requires a client certificate with a role in
+    /// [`Role::OF_THE_CELL`].
     pub fn server_config(&self) -> Arc<rustls::ServerConfig> {
         self.inner.server_any.clone()
     }
@@ -206,19 +208,20 @@ impl Tls {
         config.map(Arc::new).map_err(LinkError::Tls)
     }
 
-    /// As [`Self::server_config`], and also accepts monitors.
+    /// Like [`Self::server_config`], but also accepts monitors.
     pub fn server_config_for_metrics(&self) -> Result<Arc<rustls::ServerConfig>, LinkError> {
         let allow = [&Role::OF_THE_CELL[..], &[Role::Monitor]].concat();
         let config = self.inner.material.server_config(&allow, ClientVerifier::Certified);
         config.map(Arc::new).map_err(LinkError::Tls)
     }
 
-    /// For HTTP clients: accepts a server of our cell, of any role and under any name.
+    /// Returns a configuration for HTTP clients that accepts any server of the cell, regardless of
+    /// its DNS name.
     pub fn client_config(&self) -> Arc<rustls::ClientConfig> {
         self.inner.client_any.clone()
     }
 
-    /// As [`Self::client_config`], for servers of one role.
+    /// Like [`Self::client_config`], but accepts only servers with the role `expect`.
     pub fn client_config_for(&self, expect: Role) -> Arc<rustls::ClientConfig> {
         match expect {
             Role::Scheduler => self.inner.client_by_role[0].clone(),
@@ -231,8 +234,8 @@ impl Tls {
         }
     }
 
-    /// Dials a peer that must have the role `expect`; it may be any of that role, its id is
-    /// answered.
+    /// Connects to a peer that must have the role `expect`. Any id is accepted, so the peer's
+    /// identity is returned for the caller to check.
     pub async fn connect(
         &self,
         address: SocketAddr,
@@ -253,7 +256,8 @@ impl Tls {
             .map_err(|_| LinkError::TimedOut("handshake"))?
     }
 
-    /// Takes an accepted connection of a peer that must have one of the roles in `allow`.
+    /// Performs the server handshake on an accepted connection. The peer must have a role in
+    /// `allow`.
     pub async fn accept(
         &self,
         tcp: TcpStream,
@@ -283,7 +287,7 @@ impl Tls {
         peer.identity.admit(&self.inner.identity.cell, allow)?;
         let identity = peer.identity.clone();
         let standing = RevocationCheck { peer, revoked: self.inner.material.revoked.subscribe() };
-        // Since the handshake looked, it may have been.
+        // The certificate may have been revoked since the handshake checked it.
         if standing.is_revoked() {
             return Err(LinkError::Revoked);
         }
@@ -291,7 +295,7 @@ impl Tls {
     }
 }
 
-/// The files' content, from which configurations are made.
+/// The parsed certificates and key, from which the rustls configurations are built.
 struct Material {
     identity: Identity,
     issued_at_ms: u64,
@@ -331,7 +335,8 @@ impl Material {
             WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone())
                 .build()
                 .map_err(|source| TlsError::Authority { path: files.ca.clone(), source })?;
-        // Better to hear of an expired or foreign certificate here than from every peer.
+        // Report an expired or foreign certificate at startup, instead of as a handshake failure
+        // with every peer.
         let untrusted = |source| TlsError::Untrusted {
             path: files.certificate.clone(),
             ca: files.ca.clone(),
@@ -390,7 +395,8 @@ impl Material {
     }
 }
 
-/// Whom the certificate in a PEM file names, and when it was issued. Nobody has verified it.
+/// Reads the identity and issue time from the certificate in a PEM file, without verifying the
+/// certificate.
 pub fn read_peer(path: &Path) -> Result<Peer, TlsError> {
     let certificates = read_certificates(path)?;
     let first = certificates.first().ok_or(TlsError::Empty { path: path.to_owned() })?;
@@ -398,7 +404,7 @@ pub fn read_peer(path: &Path) -> Result<Peer, TlsError> {
         .map_err(|source| TlsError::Identity { path: path.to_owned(), source })
 }
 
-/// When a certificate expires, in milliseconds since 1970.
+/// Returns a certificate's expiry time, in Unix milliseconds.
 fn expiry_ms(certificate: &CertificateDer<'_>) -> Result<u64, IdentityError> {
     let (_, parsed) =
         X509Certificate::from_der(certificate).map_err(|_| IdentityError::Unreadable)?;

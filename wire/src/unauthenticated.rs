@@ -30,12 +30,13 @@ pub struct UnauthenticatedPermit {
 }
 
 impl UnauthenticatedLimit {
-    /// At least 2.
+    /// Creates a limit of `max_connections`, raised to at least 2.
     pub fn new(most: usize) -> Self {
         Self { most: most.max(2), present: Arc::default() }
     }
 
-    /// A place for a connection from `address`; `None` if there is none, and it is to be closed.
+    /// Acquires a slot for a connection from `address`. Returns `None` if no slot is available, and
+    /// the caller should then close the connection.
     pub fn enter(&self, address: IpAddr) -> Option<UnauthenticatedPermit> {
         let mut present = self.present.lock().unwrap_or_else(PoisonError::into_inner);
         let here = present.from.get(&address).copied().unwrap_or(0);

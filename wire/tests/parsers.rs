@@ -1,4 +1,4 @@
-//! Made-up bytes against everything here that reads bytes from outside.
+//! Fuzz targets for every parser of external input in this crate.
 
 use berth_fuzz::Fuzz;
 use berth_wire::channel::{ChannelError, Endpoint};
@@ -12,7 +12,8 @@ use berth_wire::record::{RecordEncoder, RecordError, RecordReader, Stream};
 fn frames() {
     const LIMIT: usize = 64 << 20;
     let seeds = [frame(b"payload").to_vec(), [frame(b""), frame(&[7; 1000])].concat()];
-    // What came, and room for one frame of ordinary size; not for the largest that the limit allows.
+    // Allow memory for the input plus one ordinary frame, but not for the largest frame that the
+    // limit permits.
     let fuzz = Fuzz::new(seeds).with_memory(2 << 20, 8);
     fuzz.run(|input| -> Result<(), FrameError> {
         let mut decoder = FrameDecoder::new(LIMIT);
@@ -53,7 +54,7 @@ fn hellos() {
     });
 }
 
-/// A length that lies must not cost more where messages may be larger.
+/// A higher message size limit must not let a false length prefix allocate more memory.
 #[test]
 fn long_messages() {
     let long = vec!["text".repeat(1000); 20];
@@ -63,7 +64,8 @@ fn long_messages() {
 
 const NONCE: u64 = 7;
 
-/// What the host and the guest say when one of them has something to tell.
+/// Records the bytes that the host and the guest send in a short session. The host sends the
+/// messages if `host_sends` is set, otherwise the guest does.
 fn conversation(host_tells: bool) -> (Vec<u8>, Vec<u8>) {
     let (mut host, mut guest) = (Endpoint::host(1..=1), Endpoint::guest(1..=1));
     let (mut from_host, mut from_guest) = (Vec::new(), Vec::new());
@@ -97,7 +99,7 @@ fn taken(endpoint: &mut Endpoint) -> Vec<u8> {
     }
 }
 
-/// Feeds `input` to the endpoint in pieces, and reads its messages.
+/// Feeds `input` to the endpoint in chunks, and discards its messages and output.
 fn hear(endpoint: &mut Endpoint, input: &[u8]) -> Result<(), ChannelError> {
     for piece in input.chunks(10_000) {
         endpoint.receive(piece)?;
@@ -107,7 +109,7 @@ fn hear(endpoint: &mut Endpoint, input: &[u8]) -> Result<(), ChannelError> {
     Ok(())
 }
 
-/// A guest is not trusted.
+/// Fuzzes the host's channel endpoint, whose input comes from an untrusted guest.
 #[test]
 fn a_host_hears_a_guest() {
     let (_, from_guest) = conversation(false);
@@ -118,7 +120,7 @@ fn a_host_hears_a_guest() {
     });
 }
 
-/// The source of a migration sends it.
+/// Fuzzes the restore of a saved endpoint, which a migration's source host sends.
 #[test]
 fn a_host_goes_on_with_what_another_saved() {
     let (_, from_guest) = conversation(false);
@@ -129,7 +131,7 @@ fn a_host_goes_on_with_what_another_saved() {
     Fuzz::new([source.save().unwrap()]).run(|input| {
         let mut host = Endpoint::host(1..=1).restore(input).ok_or("it is no endpoint")?;
         host.reconnected(NONCE);
-        // Whether it fits this guest or not, it must not panic.
+        // The restored state may not match this guest's stream, but it must not cause a panic.
         let _verdict = hear(&mut host, &from_guest);
         taken(&mut host);
         Ok::<(), &str>(())
@@ -145,7 +147,7 @@ fn a_guest_hears_a_host() {
     });
 }
 
-/// The guest writes them, and the node reads them.
+/// Fuzzes the output log records, which the guest writes and the node reads.
 #[test]
 fn output_records() {
     let (mut encoder, mut log) = (RecordEncoder::default(), Vec::new());
@@ -203,7 +205,7 @@ mod certificates {
         });
     }
 
-    /// The response that a joining machine receives from an unverified server.
+    /// Fuzzes the CA bundle that a joining machine receives from an unverified server.
     #[test]
     fn authorities_to_trust() {
         let directory = tempfile::tempdir().expect("a directory for an authority");
@@ -213,14 +215,14 @@ mod certificates {
         let seeds = [pem.to_owned(), [pem, pem].concat()].map(String::into_bytes);
         let words = ["-----", "-----BEGIN CERTIFICATE-----", "\n", "=", "X509 CRL"];
         Fuzz::new(seeds).with_words(&words).run(|input| {
-            // The first that comes is taken for the one that the token names, whatever it is.
+            // Pin the first certificate of the input, so that fuzzing gets past the pin check.
             let first = CertificateDer::from_pem_slice(input);
             Trust::pinned(input, Pin::of(first.as_ref().unwrap_or(&own)))
         });
     }
 
-    /// Signs what a joining machine sends: whatever that says, the certificate names whom the caller
-    /// names.
+    /// Signs a joining machine's request, and asserts that the certificate has the caller's
+    /// identity regardless of the request's content.
     fn sign(authority: &Authority, request: &str) -> Result<(), PkiError> {
         let pem = authority.sign(&identity(), &["localhost"], request)?;
         let issued = CertificateDer::from_pem_slice(pem.as_bytes()).expect("one certificate");
@@ -239,7 +241,8 @@ mod certificates {
             .run(|input| sign(&authority, &String::from_utf8_lossy(input)));
     }
 
-    /// Who makes a request has its key, so that any content can be under a signature that holds.
+    /// The requester holds the private key and can validly sign any content, so sign each fuzzed
+    /// input.
     #[test]
     fn requests_whose_signature_holds() {
         let directory = tempfile::tempdir().expect("a directory for an authority");
@@ -263,10 +266,10 @@ mod certificates {
         });
     }
 
-    /// An algorithm in DER.
+    /// DER encoding of the ecdsa-with-SHA256 algorithm identifier.
     const ECDSA_WITH_SHA256: [u8; 12] = [0x30, 10, 6, 8, 0x2a, 0x86, 0x48, 0xce, 0x3d, 4, 3, 2];
 
-    /// DER of something with its length.
+    /// Encodes `content` as a DER tag-length-value element.
     fn tagged(tag: u8, content: &[u8]) -> Vec<u8> {
         let length = content.len().to_be_bytes();
         let length = &length[length.iter().take_while(|byte| **byte == 0).count()..];

@@ -7,7 +7,7 @@ const DIAGNOSES: [&str; 7] =
     ["suspect", "agent-down", "partitioned", "isolated", "dead", "unheard", "datastore-lost"];
 const STEPS: [&str; 4] = ["judge_host", "fence_host", "confirm_fence", "declare_dead"];
 
-/// Cheap to clone.
+/// A scheduler's HA metrics. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct AvailabilityMetrics {
     pub stalls: IntCounter,
@@ -71,7 +71,7 @@ impl AvailabilityMetrics {
         self.found.with_label_values(&[finding]).set(whole(count));
     }
 
-    /// `step` is the name of the command.
+    /// Counts a recorded incident step. `step` is the name of its command.
     pub fn step_taken(&self, step: &str) {
         self.steps.with_label_values(&[step]).inc();
     }

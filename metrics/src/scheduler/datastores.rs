@@ -1,9 +1,9 @@
-//! Metrics of datastores, by name.
+//! Datastore metrics, labelled by datastore name.
 
 use super::gauges;
 use prometheus::{IntGaugeVec, Registry, Result};
 
-/// Cheap to clone.
+/// A scheduler's datastore metrics. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct DatastoreMetrics {
     charged: IntGaugeVec,
@@ -34,7 +34,8 @@ impl DatastoreMetrics {
         })
     }
 
-    /// In bytes, and whether an operator should see to it.
+    /// Sets a datastore's allocated bytes, its allocation limit in bytes, and whether it needs an
+    /// operator's attention.
     pub fn set(&self, name: &str, charged: u64, limit: u64, alarm: bool) {
         let bytes = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
         self.charged.with_label_values(&[name]).set(bytes(charged));
@@ -42,7 +43,7 @@ impl DatastoreMetrics {
         self.alarm.with_label_values(&[name]).set(alarm.into());
     }
 
-    /// Forgets all, for some have other names now.
+    /// Removes all series, so that series under outdated datastore names do not linger.
     pub fn clear(&self) {
         for gauges in [&self.charged, &self.limit, &self.alarm] {
             gauges.reset();

@@ -6,7 +6,7 @@ use prometheus::{
     Histogram, HistogramOpts, IntCounter, IntCounterVec, IntGauge, Opts, Registry, Result,
 };
 
-/// Cheap to clone.
+/// A scheduler's migration metrics. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct MigrationMetrics {
     proposals: IntCounterVec,
@@ -16,7 +16,7 @@ pub struct MigrationMetrics {
     seconds: Histogram,
     downtime_seconds: Histogram,
     sent_bytes: IntCounter,
-    /// Measurements of hosts that found no room.
+    /// Usage reports from hosts that were dropped because the queue was full.
     pub usage_dropped: IntCounter,
 }
 
@@ -81,7 +81,7 @@ impl MigrationMetrics {
         for counter in [&metrics.sent_bytes, &metrics.usage_dropped] {
             crate::register(registry, counter.clone())?;
         }
-        // So that a dashboard has its series before the first one.
+        // Create these series at 0, so that dashboards have data before the first migration.
         for outcome in ["moved", "failed", "cancelled"] {
             metrics.ended.with_label_values(&["live", "operator", outcome]);
         }
@@ -96,7 +96,7 @@ impl MigrationMetrics {
         self.ended.with_label_values(&[manner, cause, outcome]).inc();
     }
 
-    /// Of a live one that moved.
+    /// Records the duration, downtime and bytes sent of a successful live migration.
     pub fn took(&self, total_ms: u64, downtime_ms: u64, sent_bytes: u64) {
         self.seconds.observe(total_ms as f64 / 1000.0);
         self.downtime_seconds.observe(downtime_ms as f64 / 1000.0);

@@ -16,7 +16,8 @@ pub struct PlacerMetrics {
     pub(super) commands: GaugeShare,
 }
 
-/// What items of placement requests came to.
+/// Numbers of placement request items by outcome: reserved (`held`), returned by a dry run
+/// (`told`), or refused.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PlacementOutcomes {
     pub held: u64,
@@ -37,8 +38,8 @@ impl PlacerMetrics {
         }
     }
 
-    /// `outcome` is `answered`, `rejected`, `full`, `no_leader`, `unknown`, `too_large`, `stopped` or
-    /// `low_space`.
+    /// Records a completed placement request. `outcome` is `answered`, `rejected`, `full`,
+    /// `no_leader`, `unknown`, `too_large`, `stopped` or `low_space`.
     pub fn answered(&self, outcome: &str, seconds: f64) {
         let position = PLACEMENT_REQUESTS.iter().position(|known| *known == outcome);
         if let Some(counter) = position.and_then(|position| self.requests.get(position)) {

@@ -1,7 +1,7 @@
 //! The wall clock and the lease clock. The node reads them only through this module.
 //!
-//! Wall-clock times are milliseconds since 1970, as in facts and records. Other durations come from
-//! the runtime's timers, which are monotonic.
+//! Wall-clock times are Unix milliseconds, as in the node's reports and stored records. Other
+//! durations come from the runtime's timers, which are monotonic.
 
 use berth_model::Timestamp;
 use std::time::{SystemTime, UNIX_EPOCH};

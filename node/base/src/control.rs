@@ -24,7 +24,8 @@ use tokio::net::{UnixListener, UnixStream};
 /// The maximum size of a message in bytes.
 const MESSAGE_MAX: usize = 16 << 20;
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
-/// A local process that reads nothing for this long is considered stuck.
+/// Timeout for sending a message or awaiting a response. A local peer that takes longer is
+/// considered stuck.
 const SEND_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A failure of a link between the processes of a host. The link is unusable afterwards.

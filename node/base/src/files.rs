@@ -4,7 +4,7 @@ use std::fs;
 use std::io::{self, Read as _, Write as _};
 use std::path::Path;
 
-/// The size limit of a record in bytes, far above any that berth writes.
+/// Maximum size of a record file in bytes, far larger than any record that berth writes.
 const MAX_RECORD: u64 = 16 << 20;
 
 /// Reads a small file with a size limit, because its contents are untrusted.

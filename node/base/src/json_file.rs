@@ -1,4 +1,4 @@
-//! Small JSON files with a format version. Blocks on the disk.
+//! Small JSON files with a format version. All I/O is blocking.
 //!
 //! Files are written atomically. Reading a file of another format version is an error.
 
@@ -20,7 +20,7 @@ struct Versioned<T> {
 }
 
 impl JsonFormat {
-    /// Returns `None` if the file does not exist.
+    /// Reads and parses a JSON file. Returns `None` if the file does not exist.
     pub fn read<T: DeserializeOwned>(self, path: &Path) -> io::Result<Option<T>> {
         match crate::files::read_bounded(path) {
             Ok(bytes) => self.parse(&bytes).map(Some),

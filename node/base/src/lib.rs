@@ -23,5 +23,5 @@ pub mod testing;
 pub mod topology;
 pub mod validation;
 
-/// Version of berth, as peers and people see it.
+/// The berth version, as reported to peers and users.
 pub const BUILD: &str = env!("CARGO_PKG_VERSION");

@@ -26,7 +26,8 @@ pub fn here() -> io::Result<Vec<Mount>> {
 
 /// Returns the mount that contains `path`, which must be canonical.
 pub fn holding<'a>(mounts: &'a [Mount], path: &Path) -> Option<&'a Mount> {
-    // Of two mounts at the same mount point, the later one hides the earlier.
+    // `max_by_key` returns the last maximum, which is correct: a later mount hides an earlier mount
+    // at the same point.
     let above = mounts.iter().filter(|mount| path.starts_with(&mount.point));
     above.max_by_key(|mount| mount.point.as_os_str().len())
 }

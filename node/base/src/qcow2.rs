@@ -1,8 +1,7 @@
-//! Reads and checks the qcow2 headers of disks. Blocks on datastores.
+//! Reads and checks the qcow2 headers of disks, with blocking I/O on datastores.
 //!
-//! A disk that passes the check stores its data in its own file. A compromised hypervisor could
-//! name any other file as the data file, and the next hypervisor would open it before dropping
-//! privileges.
+//! The check rejects a disk with an external data file. A compromised hypervisor could name any
+//! file as the data file, and the next hypervisor would open it before dropping privileges.
 //!
 //! Backing files are not checked, because hypervisors are given them explicitly and ignore the
 //! header.
@@ -44,7 +43,7 @@ pub fn header(disk: &Path) -> io::Result<Header> {
     Ok(Header {
         size: Bytes(u64::from_be_bytes(field(24)?)),
         stands_alone: field(8)? == [0; 8],
-        // The snapshot count is in the last four bytes.
+        // `nb_snapshots` is the 32-bit field at offset 60.
         has_snapshots: field(56)?[4..] != [0; 4],
     })
 }

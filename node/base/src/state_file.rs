@@ -1,8 +1,8 @@
-//! Small state files that a session saves for the node's next start. One holds the highest applied
-//! generation, which protects against a stale leader. Another holds the cell's scheduler addresses.
+//! Small state files that a session saves for the node's next start. They store the highest applied
+//! generation, which protects against a stale leader, and the cell's scheduler addresses.
 //!
-//! Files are replaced atomically. They are written in the background shortly after a change. That
-//! is safe, because after a power loss no VM is running that an old assignment could duplicate.
+//! Files are replaced atomically, in the background, shortly after a change. The delay is safe:
+//! after a power loss, no VM is running that an old assignment could duplicate.
 
 use berth_wire::codec;
 use berth_wire::envelope::{self, Format};

@@ -12,16 +12,17 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
 const DEVICE: &str = "/dev/net/tun";
-/// `TUNSETIFF`. Its opcode declares an integer argument, but it reads and writes a [`TapRequest`].
+/// The `TUNSETIFF` ioctl. Its opcode declares an integer argument, but it reads and writes an
+/// [`Ifreq`].
 const SET_INTERFACE: Opcode = opcode::write::<i32>(b'T', 202);
-/// `TUNSETOFFLOAD`.
+/// The ioctl that sets a tap's offload flags.
 const SET_OFFLOADS: Opcode = opcode::write::<u32>(b'T', 208);
 /// `IFF_TAP | IFF_NO_PI`: Ethernet frames without a packet information prefix.
 const FRAMES: u16 = 0x1002;
-/// `IFF_VNET_HDR`.
+/// Prefixes each frame with a `virtio_net_hdr`.
 const HEADS: u16 = 0x4000;
 
-/// `struct ifreq`.
+/// The kernel's `struct ifreq`.
 #[repr(C)]
 struct TapRequest {
     name: [u8; 16],
@@ -29,7 +30,7 @@ struct TapRequest {
     rest: [u8; 22],
 }
 
-/// Creates the tap, or opens an existing one that is not in use. If `heads` is set, each frame is
+/// Creates a tap, or opens an existing tap that is not in use. If `vnet_hdr` is set, each frame is
 /// preceded by a `virtio_net_hdr`, as QEMU expects.
 pub fn open(name: &str, heads: bool) -> io::Result<OwnedFd> {
     let flags = if heads { FRAMES | HEADS } else { FRAMES };
@@ -39,7 +40,7 @@ pub fn open(name: &str, heads: bool) -> io::Result<OwnedFd> {
     room.copy_from_slice(name.as_bytes());
     let mut options = File::options();
     let file = options.read(true).write(true).custom_flags(libc::O_NONBLOCK).open(DEVICE)?;
-    // SAFETY: the kernel reads and writes a whole `struct ifreq`, which a `TapRequest` is.
+    // SAFETY: the kernel reads and writes a whole `struct ifreq`, and `Ifreq` has that layout.
     #[expect(unsafe_code, reason = "a file becomes a tap by an ioctl alone")]
     unsafe {
         ioctl(&file, Updater::<SET_INTERFACE, TapRequest>::new(&mut request))?;
@@ -47,7 +48,7 @@ pub fn open(name: &str, heads: bool) -> io::Result<OwnedFd> {
     Ok(file.into())
 }
 
-/// Returns the names that belong to existing interfaces. Needs no privileges.
+/// Filters `names` to the network interfaces that exist. Needs no privileges.
 ///
 /// Call this before an ioctl. For each unknown name in an ioctl, the kernel runs modprobe twice and
 /// waits for it.
@@ -63,7 +64,7 @@ pub fn existing(names: impl IntoIterator<Item = String>) -> io::Result<Vec<Strin
     Ok(names.filter(|name| all.contains(name.as_str())).collect())
 }
 
-/// Whether any of these interfaces exists. Needs no privileges.
+/// Returns whether any of the named network interfaces exists. Needs no privileges.
 pub fn is_any_there(names: impl IntoIterator<Item = String>) -> bool {
     existing(names).is_ok_and(|found| !found.is_empty())
 }

@@ -96,7 +96,7 @@ fn processors(directory: &Path) -> io::Result<(u32, u32)> {
     Ok((count(cores.len()), count(online.len())))
 }
 
-/// Returns `None` if the file does not exist.
+/// Reads a sysfs file and trims it. Returns `None` if the file does not exist.
 fn read(path: &Path) -> io::Result<Option<String>> {
     match fs::read_to_string(path) {
         Ok(text) => Ok(Some(text.trim().to_owned())),

@@ -1,5 +1,5 @@
-//! The lease file of one host on one datastore: a counter that changes while the host is alive.
-//! Blocks on the datastore.
+//! The lease file of one host on one datastore: a counter that changes while the host is alive. All
+//! I/O is blocking.
 //!
 //! ```text
 //! length u16 | envelope { host, boot, counter, duration, standing, obeyed } | zeros up to 512 bytes
@@ -31,29 +31,32 @@ pub const APPLIED_FENCES_MAX: usize = 24;
 const FORMAT: Format = Format(0x4e02);
 const VERSION: u16 = 2;
 const SECTOR: usize = 512;
-/// Readings that may each meet a write.
+/// Number of read attempts, because a read may overlap a write and fail the checksum.
 const TRIES: usize = 3;
 
 /// The contents of a lease file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaseRecord {
     pub host: HostId,
-    /// Of the boot in which the keeper runs.
+    /// The kernel boot id of the keeper's host.
     pub boot: String,
-    /// Rises by one with each renewal, from anywhere with each keeper: a change is what counts.
+    /// Incremented at each renewal. Each keeper process starts at an arbitrary value, so only
+    /// changes are meaningful.
     pub counter: u64,
-    /// How long it lasts from when it was written.
+    /// Duration of the lease from the time of the write, in milliseconds.
     pub lease_ms: Millis,
     pub standing: HostConnectivity,
-    /// No run of these is left; newest first.
+    /// The fences that the keeper has fully applied, so that none of their runs remains. Newest
+    /// first.
     pub obeyed: Vec<FenceNumber>,
 }
 
-/// What a file can be read into past the page cache.
+/// An aligned buffer for `O_DIRECT` reads.
 #[repr(align(4096))]
 struct Block([u8; 4096]);
 
-/// The file is opened anew each time: what counts is what others find under its name.
+/// Writes a lease durably. Reopens the file each time, so that the write goes to the file that
+/// other hosts find at `path`.
 pub fn write(path: &Path, lease: &LeaseRecord) -> io::Result<()> {
     let sealed = envelope::seal(FORMAT, VERSION, &codec::encode(lease));
     let length = u16::try_from(sealed.len()).ok().filter(|n| usize::from(*n) + 2 <= SECTOR);
@@ -66,7 +69,8 @@ pub fn write(path: &Path, lease: &LeaseRecord) -> io::Result<()> {
     file.sync_data()
 }
 
-/// From now on nobody sees it end. It takes no space.
+/// Withdraws a lease by truncating its file, so that witnesses find no lease instead of an expired
+/// lease. Works on a full datastore.
 pub fn withdraw(path: &Path) -> io::Result<()> {
     match File::options().write(true).truncate(true).open(path) {
         Ok(file) => file.sync_data(),
@@ -75,7 +79,7 @@ pub fn withdraw(path: &Path) -> io::Result<()> {
     }
 }
 
-/// The lease as it stands on the datastore; `None` if there is none.
+/// Reads a lease from the datastore, bypassing caches. Returns `None` if there is no valid lease.
 pub fn read(path: &Path) -> io::Result<Option<LeaseRecord>> {
     let mut block = Block([0; 4096]);
     for _ in 0..TRIES {
@@ -98,7 +102,8 @@ fn read_uncached(path: &Path, block: &mut Block) -> io::Result<usize> {
     match direct.and_then(|file| file.read_at(&mut block.0, 0)) {
         Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
             let file = File::open(path)?;
-            // Where neither works the file system has no cache, or one that all hosts share.
+            // If neither `O_DIRECT` nor `fadvise` works, the file system has no cache or a cache
+            // that all hosts share.
             let _ = rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed);
             file.read_at(&mut block.0, 0)
         }
@@ -113,7 +118,8 @@ fn parse(sector: &[u8]) -> Option<LeaseRecord> {
     codec::decode(payload, 2 * SECTOR).ok()
 }
 
-/// What is older says nothing of the present; a reading that takes longer hangs.
+/// Maximum age at which a lease observation counts as current. A read that takes longer counts as
+/// hung.
 pub const FRESH: Millis = 3_000;
 
 #[cfg(test)]

@@ -41,7 +41,8 @@ use std::fs;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
-/// How base disks are made; another way gets another name beside it.
+/// Name of the base disk format, used as a directory name. A new format gets a new name, so that
+/// formats can coexist.
 pub const BASE_FORMAT: &str = "squashfs-lz4-1";
 const DIRECTORIES: [&str; 7] =
     ["images", "layers", "containers", "volumes", "leases", "spool", "trash"];
@@ -49,17 +50,18 @@ const DIRECTORIES: [&str; 7] =
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DatastoreOptions {
-    /// Unique in the cell; the same on every host that reaches it.
+    /// Name of the datastore. Unique in the cell, and identical on every host that reaches the
+    /// datastore.
     pub name: String,
     pub path: PathBuf,
-    /// What kind of storage it is, in the operator's words; may be empty.
+    /// The operator's name for this kind of storage, such as `ssd`. May be empty.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub class: String,
     #[serde(default)]
     pub labels: BTreeMap<String, String>,
 }
 
-/// One that was reached.
+/// A datastore whose marker this host has read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Datastore {
     pub id: DatastoreId,
@@ -69,7 +71,7 @@ pub struct Datastore {
     pub labels: BTreeMap<String, String>,
 }
 
-/// Why a directory does not serve as a datastore.
+/// The reason why a directory cannot be used as a datastore.
 #[derive(Debug, thiserror::Error)]
 pub enum DatastoreError {
     #[error(
@@ -133,7 +135,7 @@ pub enum DatastoreError {
 }
 
 impl DatastoreError {
-    /// As the fleet is told of it.
+    /// Maps the error to the fault that the node reports to the scheduler.
     fn io_error(&self) -> DatastoreFault {
         match self {
             DatastoreError::Missing { .. }
@@ -152,7 +154,8 @@ impl DatastoreError {
 }
 
 impl Datastore {
-    /// Marks the directory as a datastore unless it is one, and makes what belongs in it.
+    /// Opens the directory as a datastore, creating its marker and subdirectories if they are
+    /// missing.
     pub fn register(options: &DatastoreOptions) -> Result<Datastore, DatastoreError> {
         let (name, path) = (options.name.clone(), options.path.clone());
         match fs::metadata(&path) {
@@ -181,7 +184,7 @@ impl Datastore {
         Ok(datastore)
     }
 
-    /// The datastore that the directory is now; nothing is written.
+    /// Opens an existing datastore by reading its marker, without writing anything.
     pub fn find(options: &DatastoreOptions) -> Result<Datastore, DatastoreError> {
         let DatastoreOptions { name, path, class, labels } = options.clone();
         match read_marker(options)? {
@@ -193,7 +196,7 @@ impl Datastore {
         }
     }
 
-    /// Writes to it for a moment, and measures its space.
+    /// Checks that the datastore is writable by writing a small file, and measures its space.
     pub fn probe(&self) -> Result<DatastoreFacts, DatastoreError> {
         let options = DatastoreOptions {
             name: self.name.clone(),
@@ -207,7 +210,7 @@ impl Datastore {
                 let (name, path) = (options.name, options.path);
                 return Err(DatastoreError::OtherName { name, path, found: marker.id.to_string() });
             }
-            // What is there without the marker is the bare mount point.
+            // A directory without the marker is the empty mount point of an unmounted datastore.
             None => {
                 return Err(DatastoreError::Missing { name: options.name, path: options.path });
             }
@@ -220,7 +223,8 @@ impl Datastore {
         let removed = fs::remove_file(&probe);
         let full = match written.and(removed) {
             Ok(()) => false,
-            // A full one still serves what is on it; placement reads its free space.
+            // A full datastore still serves its existing contents. Placement avoids it because it
+            // reports no free space.
             Err(error) if is_full(&error) => true,
             Err(source) => return Err(io_error(&options, "write to", source)),
         };
@@ -237,12 +241,12 @@ impl Datastore {
         })
     }
 
-    /// Where everything of one container VM lies.
+    /// Returns the directory of a container VM's files.
     pub fn container(&self, id: ContainerId) -> PathBuf {
         self.path.join("containers").join(id.to_string())
     }
 
-    /// Where one image's base disk and config lie.
+    /// Returns the directory of an image's base disk and config.
     pub fn image(&self, id: ImageId) -> PathBuf {
         self.path.join("images").join(id.to_string()).join(BASE_FORMAT)
     }
@@ -251,33 +255,34 @@ impl Datastore {
         self.image(id).join("base.squashfs")
     }
 
-    /// Where one layer of images lies.
+    /// Returns the directory of an image layer.
     pub fn layer(&self, id: LayerId) -> PathBuf {
         self.path.join("layers").join(id.to_string())
     }
 
-    /// Where the volumes of a folder lie.
+    /// Returns the directory of all volumes in a volume store's folder.
     pub fn volumes(&self, folder: &str) -> PathBuf {
         self.path.join("volumes").join(folder)
     }
 
-    /// Where everything of one volume lies.
+    /// Returns the directory of a volume's files.
     pub fn volume(&self, folder: &str, id: VolumeId) -> PathBuf {
         self.volumes(folder).join(id.to_string())
     }
 
-    /// For files that are being made; what is found here at start-up is left over.
+    /// Returns the directory for files that are being created. Files found there at startup are
+    /// orphans.
     pub fn spool(&self) -> PathBuf {
         self.path.join("spool")
     }
 
-    /// For directories that are being deleted.
+    /// Returns the directory that holds directories pending deletion.
     pub fn trash(&self) -> PathBuf {
         self.path.join("trash")
     }
 
-    /// Moves a directory into the trash, so that nobody meets half of it; answers where it is to be deleted,
-    /// if it was there.
+    /// Atomically moves a directory into the trash, so that it is never seen half deleted. Returns
+    /// the new path for the caller to delete, or `None` if the directory did not exist.
     pub fn throw_away(&self, directory: &Path) -> io::Result<Option<PathBuf>> {
         let name = directory.file_name().unwrap_or_default().to_string_lossy();
         let grave = self.trash().join(format!("{name}-{}", berth_node_base::randomness::word()));
@@ -287,7 +292,8 @@ impl Datastore {
                 Ok(Some(grave))
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                // Gone already, unless the datastore is: then nothing can be said.
+                // The directory is already gone. If the trash is missing too, the datastore is
+                // unmounted and the outcome is unknown, so fail.
                 fs::metadata(self.trash()).map(|_| None)
             }
             Err(error) => Err(error),
@@ -299,7 +305,8 @@ impl Datastore {
     }
 }
 
-/// So that it seldom changes. One that is nearly full is told from one that is.
+/// Rounds free space down to whole GiB, so that the reported value rarely changes. Below 1 GiB the
+/// step is 64 MiB, to distinguish nearly full from full.
 fn rounded(free: u64) -> Bytes {
     let bits = if free >> 30 == 0 { 26 } else { 30 };
     Bytes(free >> bits << bits)

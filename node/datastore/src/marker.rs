@@ -8,7 +8,7 @@ use std::fs;
 use std::io;
 
 pub const MARKER: &str = "berth-datastore.json";
-/// Version of the marker and of the layout that it stands for.
+/// Version of the marker and of the datastore's directory layout.
 pub(super) const FORMAT: u16 = 1;
 
 #[derive(Serialize, Deserialize)]
@@ -41,7 +41,8 @@ fn parse(options: &DatastoreOptions, marker: &[u8]) -> Result<Marker, DatastoreE
     Ok(marker)
 }
 
-/// Linking a whole file into place is atomic and fails if another host was faster, on NFS too.
+/// Creates the marker, or returns the marker of a host that won the race. Hard-linking a complete
+/// file into place is atomic and fails if the marker exists, even on NFS.
 pub(super) fn make_marker(options: &DatastoreOptions) -> Result<Marker, DatastoreError> {
     let ours = Marker {
         format: FORMAT,

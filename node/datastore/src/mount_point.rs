@@ -12,13 +12,14 @@ use std::fs;
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::path::{Path, PathBuf};
 
-/// As [`Datastore::register`], but a directory without a marker is missing while its last mount is.
+/// Like [`Datastore::register`], but fails if the directory has no marker and its last recorded
+/// mount is absent.
 pub(super) fn register(
     options: &DatastoreOptions,
     records: &Path,
 ) -> Result<Datastore, DatastoreError> {
     let record = records.join(&options.name);
-    // First, because looking may make an automount appear.
+    // Read the marker before the mount table, because the access may trigger an automount.
     let is_unmarked = matches!(Datastore::find(options), Err(DatastoreError::Unmarked { .. }));
     let (mounts, before) = (mounts::here().unwrap_or_default(), recorded(&record));
     let path = options.path.canonicalize().unwrap_or_else(|_| options.path.clone());

@@ -18,21 +18,21 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// Who takes so long for a few bytes is slow.
+/// A probe that takes at least this long counts as slow.
 const SLOW: Duration = Duration::from_secs(5);
-/// So many surveys in a row have to find a datastore slow until it is held for that, or fast again.
+/// Number of consecutive surveys needed to change a datastore's status to slow, or back to normal.
 const SURVEYS: u32 = 3;
-/// Who has not answered for so long may never do so, as a server that is gone.
+/// A datastore whose probe has been pending for this long counts as unreachable.
 const GONE: Duration = Duration::from_secs(60);
 
-/// Every datastore that the host reaches now.
+/// All datastores that the host can currently reach.
 pub type Reached = BTreeMap<DatastoreId, Arc<Datastore>>;
 
-/// What readers hold: always the newest, never waited for.
+/// A receiver of the latest [`Reached`] set. Reading it never waits for a probe.
 pub type ReachedReader = watch::Receiver<Arc<Reached>>;
 
-/// Registers and probes the configured datastores again and again; the only one to say what is
-/// reached.
+/// Registers and periodically probes the configured datastores. It is the only source of the
+/// [`Reached`] set.
 pub struct Registrar {
     datastores: Vec<WatchedDatastore>,
     publisher: watch::Sender<Arc<Reached>>,
@@ -40,9 +40,9 @@ pub struct Registrar {
 
 /// The result of probing every datastore once.
 pub struct DatastoreSurvey {
-    /// Those that are reached, slow ones too.
+    /// Capacity and labels of the reachable datastores, including slow datastores.
     pub facts: BTreeMap<DatastoreId, DatastoreFacts>,
-    /// In the order of the configuration.
+    /// The status of each datastore, in configuration order.
     pub looks: Vec<DatastoreCheck>,
 }
 
@@ -50,9 +50,9 @@ pub struct DatastoreSurvey {
 #[derive(Debug, PartialEq, Eq)]
 pub struct DatastoreCheck {
     pub datastore: String,
-    /// Until now, if it has not answered.
+    /// Duration of the probe, or the time elapsed so far if the probe is still pending.
     pub took: Duration,
-    /// Capacity and free in bytes, if it is one of [`DatastoreSurvey::facts`].
+    /// Capacity and free space in bytes, if the datastore is in [`DatastoreSurvey::facts`].
     pub space: Option<(u64, u64)>,
     pub trouble: Option<DatastoreFault>,
 }
@@ -60,7 +60,7 @@ pub struct DatastoreCheck {
 /// The part of a node's settings that a [`Registrar`] needs.
 pub struct RegistrarOptions<'a> {
     pub datastores: &'a [DatastoreOptions],
-    /// Mount points are recorded below it.
+    /// Directory under which the datastores' mount points are recorded.
     pub state_directory: &'a Path,
 }
 
@@ -77,12 +77,14 @@ impl Registrar {
         (Registrar { datastores, publisher }, reader)
     }
 
-    /// Blocks for a moment; for some seconds where a datastore begins to hang, and not again.
+    /// Probes every datastore once. Blocks briefly, or for some seconds in the first survey after a
+    /// datastore hangs.
     pub fn survey(&mut self) -> DatastoreSurvey {
         self.survey_with(|_| false)
     }
 
-    /// `has_lapsed` says by the name of a datastore whether the keeper has lost its lease there.
+    /// Like [`Self::survey`]. `has_lapsed` returns whether the keeper has lost its lease on the
+    /// named datastore.
     pub fn survey_with(&mut self, has_lapsed: impl Fn(&str) -> bool) -> DatastoreSurvey {
         let mut survey = DatastoreSurvey { facts: BTreeMap::new(), looks: Vec::new() };
         let mut reached = Reached::new();
@@ -117,28 +119,28 @@ type ProbeResult = (Arc<Datastore>, DatastoreFacts);
 /// The probe state of one configured datastore.
 struct WatchedDatastore {
     options: DatastoreOptions,
-    /// See [`mount_point`].
+    /// Directory of the mount point records. See [`mount_point`].
     links: Option<PathBuf>,
-    /// As it was when it last answered well.
+    /// Result of the last successful probe.
     found: Option<ProbeResult>,
-    /// Why it is not reached.
+    /// The last probe's failure, if the datastore is unreachable.
     refused: Option<ProbeFailure>,
     pace: SlownessTracker,
-    /// A look that has not come to its end.
+    /// The probe that is still running, if any.
     begun: Option<PendingProbe>,
 }
 
 /// The error of the last failed probe.
 struct ProbeFailure {
     trouble: DatastoreFault,
-    /// As it was logged.
+    /// The logged error message, used to suppress repeats.
     text: String,
 }
 
 /// A probe that has not returned yet.
 struct PendingProbe {
     since: Instant,
-    /// How long it took, and what was found.
+    /// Receives the probe's duration and result.
     answer: mpsc::Receiver<(Duration, Result<ProbeResult, DatastoreError>)>,
 }
 
@@ -159,7 +161,7 @@ impl WatchedDatastore {
         self.found.as_ref().filter(|_| self.refused.is_none())
     }
 
-    /// `took` is what the last look said.
+    /// Returns the datastore's current fault, if any. `took` is the duration of the latest probe.
     fn current_problem(&self, took: Duration, has_lapsed: bool) -> Option<DatastoreFault> {
         let patience = if has_lapsed { SLOW } else { GONE };
         match &self.refused {
@@ -170,8 +172,9 @@ impl WatchedDatastore {
         }
     }
 
-    /// Waits for a new look, but for none a second time; answers how long it took until now. While one has
-    /// not come to its end, the datastore is as it was.
+    /// Starts a probe and waits up to [`SLOW`] for it, or polls the pending probe without waiting.
+    /// Returns the probe's duration so far. The datastore keeps its last result while a probe is
+    /// pending.
     fn probe(&mut self, reached: &Reached) -> Duration {
         let (begun, patience) = match self.begun.take() {
             Some(begun) => (begun, Duration::ZERO),
@@ -187,7 +190,7 @@ impl WatchedDatastore {
                 self.begun = Some(begun);
                 took
             }
-            // The machine had no thread for it; the next survey tries again.
+            // The probe thread could not be spawned. The next survey tries again.
             Err(RecvTimeoutError::Disconnected) => begun.since.elapsed(),
         };
         self.classify(took);
@@ -200,7 +203,7 @@ impl WatchedDatastore {
         let (options, links, since) = (self.options.clone(), self.links.clone(), Instant::now());
         let look = move || {
             let outcome = find(registered, &options, links.as_deref());
-            // Nobody listens only when the node ends.
+            // The receiver is dropped only when the node shuts down.
             let _ = tell.send((since.elapsed(), outcome));
         };
         if let Err(error) = std::thread::Builder::new().name("datastore".into()).spawn(look) {
@@ -250,7 +253,7 @@ impl WatchedDatastore {
     }
 }
 
-/// Registers it if that was not done yet, and writes to it.
+/// Registers the datastore if necessary, then probes it with a write.
 fn find(
     registered: Option<Arc<Datastore>>,
     options: &DatastoreOptions,
@@ -269,12 +272,12 @@ fn find(
 #[derive(Default)]
 struct SlownessTracker {
     slow: bool,
-    /// Surveys in a row that found it otherwise.
+    /// Number of consecutive surveys that contradicted `slow`.
     against: u32,
 }
 
 impl SlownessTracker {
-    /// Whether this survey changes what is held of it.
+    /// Records a probe's duration. Returns whether the status changed between slow and normal.
     fn turned(&mut self, took: Duration) -> bool {
         self.against = if (took >= SLOW) == self.slow { 0 } else { self.against + 1 };
         let turned = self.against == SURVEYS;
@@ -325,7 +328,8 @@ mod tests {
         assert_eq!(reader.borrow().len(), 1);
     }
 
-    /// As if the last look had begun so long ago; it ends when the sender is dropped.
+    /// Simulates a probe that has been pending for `since`. The probe ends when the returned sender
+    /// is dropped.
     fn hang(
         registrar: &mut Registrar,
         since: Duration,

@@ -1,7 +1,8 @@
 //! Operations on a volume's disk while a process has it open.
 //!
 //! Every operation goes through that process, which is either the VM that mounts the disk or a
-//! process without a guest. The file is therefore never read behind a writer's back.
+//! storage daemon without a guest. The file is therefore never read directly while another process
+//! writes it.
 //!
 //! A dirty bitmap (`mark` in method names) records the changes since it was created. It is stored
 //! in the disk and stays valid as long as the disk is closed cleanly.
@@ -13,57 +14,62 @@ use std::io;
 use std::ops::Range;
 use std::path::Path;
 
-/// Bytes that a disk is looked at, marked and shown by.
+/// Chunk size in bytes for dirty tracking and for reading disk exports.
 pub const PIECE: u64 = 4 << 20;
 
-/// The command that is refused where a copy is not complete.
+/// The QMP command named in the refusal when a mirror copy is incomplete.
 pub const MIRROR: &str = "blockdev-mirror";
 
-/// A volume's disk that a process has open: the machine whose guest mounts it, or one without a guest. Nobody
-/// else opens it meanwhile.
+/// A volume's disk that is open in a process: the VM that mounts it, or a storage daemon. No other
+/// process opens the disk in the meantime.
 #[async_trait::async_trait]
 pub trait OpenDisk: Send + Sync {
     async fn snapshots(&self) -> Result<Vec<VolumeSnapshot>, MonitorError>;
 
-    /// Nothing happens if there is one of this name.
+    /// Creates a snapshot. Does nothing if a snapshot of this name exists.
     async fn take_snapshot(&self, name: &str) -> Result<(), MonitorError>;
 
-    /// Nothing happens if there is none.
+    /// Deletes a snapshot. Does nothing if the snapshot does not exist.
     async fn drop_snapshot(&self, name: &str) -> Result<(), MonitorError>;
 
-    /// Names of its marks, and whether each still tells all that changed.
+    /// Returns the disk's dirty bitmaps by name, each with whether it is still valid.
     async fn marks(&self) -> Result<BTreeMap<String, bool>, MonitorError>;
 
-    /// Shows what the disk holds now until [`OpenDisk::hide`], and sets `mark`, which tells what changes from
-    /// now on. `base`: a good mark. Whatever comes of it, `hide` ends it.
+    /// Exports a point-in-time view of the disk until [`OpenDisk::hide`], and creates the dirty
+    /// bitmap `mark` to track later changes. `base` names a valid bitmap for an incremental export.
+    /// Call `hide` even if this fails.
     async fn show(
         &self,
         mark: &str,
         base: Option<&str>,
     ) -> Result<Box<dyn DiskExport>, LaunchError>;
 
-    /// Ends that, and forgets these marks, unless the disk is open for reading alone. Nothing happens where
-    /// there is nothing.
+    /// Ends the export, and deletes the dirty bitmaps `marks` unless the disk is read-only. A
+    /// missing export or bitmap is ignored.
     async fn hide(&self, marks: &[String]) -> Result<(), MonitorError>;
 
-    /// Copies it to a new disk at `target`; answers once both are the same, and stay so. Only of a machine's
-    /// disk. Whatever comes of it, [`OpenDisk::end_mirror`] ends it. `tell` hears how much is done, of how much.
+    /// Mirrors a VM's disk to a new disk at `target`. Returns once the copy is in sync, after which
+    /// writes go to both disks. `on_progress` receives the bytes copied and the total. Call
+    /// [`OpenDisk::end_mirror`] even if this fails.
     async fn mirror(
         &self,
         target: &Path,
         tell: &(dyn Fn(Bytes, Bytes) + Send + Sync),
     ) -> Result<(), LaunchError>;
 
-    /// Halts the guest, if there is one, so that its mirror can end. All that was written is in both disks
-    /// afterwards; else it is an error, also where there is no mirror.
+    /// Pauses the guest, if there is one, so that the mirror can complete. On success, both disks
+    /// contain every write. Fails if they do not, or if there is no mirror.
     async fn halt(&self) -> Result<(), MonitorError>;
 
-    /// Goes on with the copy alone, or without it, and lets the guest go on. Nothing happens if there is no
-    /// mirror. If the copy is not complete, [`MIRROR`] is refused: then only the disk itself has all, and a guest
-    /// that is halted stays so until this is said again, without the copy.
+    /// Ends the mirror and resumes the guest. The VM switches to the copy if `with_copy` is set,
+    /// and otherwise keeps the original disk. Does nothing if there is no mirror.
+    ///
+    /// If the copy is incomplete, switching fails with a refusal of [`MIRROR`]. Only the original
+    /// disk is then complete, and a paused guest stays paused until this is called again without
+    /// `with_copy`.
     async fn end_mirror(&self, with_copy: bool) -> Result<(), MonitorError>;
 
-    /// Waits until the disk is free; one that a machine has stays open.
+    /// Closes the disk and waits until it is released. A VM's disk stays open.
     async fn close(&self);
 }
 
@@ -72,25 +78,27 @@ pub trait OpenDisk: Send + Sync {
 pub trait DiskExport: Send {
     fn size(&self) -> Bytes;
 
-    /// Pieces that may be others than at the base's moment, ascending; all without a base.
+    /// Returns the ranges of chunks that may have changed since the base bitmap was created, in
+    /// ascending order. Returns all chunks if there is no base.
     async fn changed(&mut self) -> io::Result<Vec<Range<u64>>>;
 
-    /// `None` if all of it is zero; shorter at the disk's end.
+    /// Reads a chunk. Returns `None` if it is all zeros. The disk's last chunk may be short.
     async fn read(&mut self, piece: u64) -> io::Result<Option<Vec<u8>>>;
 }
 
-/// Where a piece lies in a disk of this size; empty behind its end.
+/// Returns the byte range of a chunk in a disk of `size`. The range is empty beyond the end of the
+/// disk.
 pub(super) fn place(piece: u64, size: Bytes) -> Range<u64> {
     let start = piece.saturating_mul(PIECE).min(size.0);
     start..start.saturating_add(PIECE).min(size.0)
 }
 
-/// All pieces of a disk of this size.
+/// Returns the indexes of all chunks of a disk of `size`.
 pub(super) fn pieces(size: Bytes) -> Range<u64> {
     0..size.0.div_ceil(PIECE)
 }
 
-/// What was read, unless all of it is zero.
+/// Returns `bytes`, or `None` if they are all zero.
 pub(super) fn content(bytes: Vec<u8>) -> Option<Vec<u8>> {
     bytes.iter().any(|byte| *byte != 0).then_some(bytes)
 }

@@ -1,8 +1,8 @@
-//! Links in a run's directory that tell the keeper where a moved volume is stored.
+//! Symlinks in a run's directory from which the keeper learns where a moved volume is stored.
 //!
 //! ```text
 //! <run>/<id>/<epoch>/copy.<serial>     the disk that the volume is being mirrored to
-//! <run>/<id>/<epoch>/disk.<serial>     the same disk, once the VM uses only that one
+//! <run>/<id>/<epoch>/disk.<serial>     the same disk, once the VM has switched to it
 //! ```
 //!
 //! A link is created before the VM writes to its target.
@@ -11,14 +11,15 @@ use berth_node_base::files::found;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-/// The machine is about to write `target` as well as the volume with this serial number.
+/// Records that the VM is about to mirror the volume with this serial number to `target`.
 pub fn mirror_begins(run_directory: &Path, serial: &str, target: &Path) -> io::Result<()> {
     let (copy, _) = links(run_directory, serial);
     found(fs::remove_file(&copy))?;
     std::os::unix::fs::symlink(target, copy)
 }
 
-/// It goes on with the copy alone, or without it. Where that cannot be said, both disks go on counting.
+/// Records that the VM has switched to the copy (`with_copy`) or abandoned it. If recording fails,
+/// the keeper continues to treat both disks as in use.
 pub fn mirror_ends(run_directory: &Path, serial: &str, with_copy: bool) {
     let (copy, disk) = links(run_directory, serial);
     let said = if with_copy { fs::rename(&copy, disk) } else { fs::remove_file(&copy) };

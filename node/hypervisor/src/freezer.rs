@@ -1,4 +1,4 @@
-//! Whether the keeper has frozen a VM's process, through its cgroup or with SIGSTOP.
+//! Detects whether the keeper has frozen a VM's process, through its cgroup or with SIGSTOP.
 
 use super::qemu::confinement;
 use std::fs;
@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 
 pub const FREEZER: &str = "cgroup.freeze";
 
-/// Whether the hypervisor of a run is frozen, by whichever keeper.
+/// Returns whether a run's hypervisor process is frozen, by the current keeper or an earlier
+/// keeper.
 pub fn is_halted(run_directory: &Path, pid: u32) -> bool {
     let read = |path: PathBuf| fs::read_to_string(path).unwrap_or_default();
     let mut groups = confinement::group_directories(run_directory).into_iter();

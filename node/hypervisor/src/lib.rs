@@ -41,12 +41,13 @@ use tokio::io::{AsyncRead, AsyncWrite};
 /// Runs container VMs.
 #[async_trait::async_trait]
 pub trait Hypervisor: Send + Sync + 'static {
-    /// Name and version, for people: `qemu 7.2.22`.
+    /// Returns the hypervisor's name and version for display, such as `qemu 7.2.22`.
     fn description(&self) -> String;
 
     fn accelerator(&self) -> Accelerator;
 
-    /// The best CPU that it can give a guest; `None` if it executes none.
+    /// Returns the best CPU that this hypervisor can offer a guest, or `None` if it executes no
+    /// guest code.
     fn cpu(&self) -> Option<GuestCpu> {
         None
     }
@@ -61,22 +62,24 @@ pub trait Hypervisor: Send + Sync + 'static {
         None
     }
 
-    /// How long what may take, on this host.
+    /// Returns this host's timeouts for the phases of a run.
     fn deadlines(&self) -> Deadlines;
 
-    /// Most bytes of output that one run may leave in its log.
+    /// Returns the maximum size of a run's output log.
     fn log_limit(&self) -> berth_model::Bytes;
 
-    /// Which syslog servers of this host output may go to.
+    /// Returns the local syslog servers that containers may log to.
     fn syslog(&self) -> &SyslogOptions;
 
-    /// Whether container VMs are weighed against each other here (`Demand::shares`).
+    /// Returns whether this host enforces shares (`Demand::shares`) between container VMs.
     fn weighs(&self) -> bool;
 
-    /// Makes the delta disk if the container VM has none yet, and those of volumes that nobody had before.
+    /// Creates the container VM's delta disk and the disks of new volumes, if they do not exist
+    /// yet.
     async fn prepare(&self, plan: &LaunchPlan) -> Result<(), LaunchError>;
 
-    /// Waits for a turn to boot, first come, first served. Held until the agent is heard.
+    /// Waits for a boot slot, in FIFO order. The caller holds the slot until the guest agent
+    /// responds.
     async fn boot_slot(&self) -> BootSlot;
 
     /// Announces a start, and waits for a bounded time until the plan's template exists.
@@ -84,17 +87,17 @@ pub trait Hypervisor: Send + Sync + 'static {
         StartGuard::default()
     }
 
-    /// Starts the machine; answers when its hypervisor is there and the guest is about to boot.
+    /// Starts a VM. Returns once the hypervisor process is running and the guest is about to boot.
     async fn launch(&self, plan: &LaunchPlan) -> Result<Arc<dyn RunningVm>, LaunchError>;
 
-    /// The same for all hosts that can have each other's machines.
+    /// Returns a compatibility key. VMs can live-migrate between hosts with equal keys.
     fn compatibility(&self) -> String;
 
-    /// As [`Hypervisor::launch`], of a machine that goes on where one of another host halts. Its disks are there, and
-    /// are the other's until then.
+    /// Like [`Hypervisor::launch`], but starts the target VM of a live migration. The disks already
+    /// exist, and the source VM owns them until the switchover.
     async fn receive(&self, plan: &LaunchPlan, balloon: bool) -> Result<IncomingVm, LaunchError>;
 
-    /// As [`Hypervisor::receive`], of a machine whose source has named its machine type.
+    /// Like [`Hypervisor::receive`], with the machine type that the source host reported.
     async fn receive_as(
         &self,
         plan: &LaunchPlan,
@@ -104,36 +107,40 @@ pub trait Hypervisor: Send + Sync + 'static {
         self.receive(plan, balloon).await
     }
 
-    /// Finds the machine that an earlier node process launched in this run directory under `name`
-    /// ([`LaunchPlan::name`]); `None` if it is gone.
+    /// Reattaches to the VM that an earlier node process launched in `run_directory` under `name`
+    /// ([`LaunchPlan::name`]). Returns `None` if the VM has exited.
     async fn adopt(
         &self,
         run_directory: &Path,
         name: &str,
     ) -> Result<Option<Arc<dyn RunningVm>>, LaunchError>;
 
-    /// Gives the machine of `plan`, if it runs, another weight, which it keeps under the next node.
+    /// Changes the shares of the plan's VM, if it is running. The new shares persist across node
+    /// restarts.
     async fn weigh(&self, plan: &LaunchPlan, shares: berth_model::Shares);
 
-    /// Machines of this kind may soon be launched: makes ahead what shortens that, in the background.
+    /// Hints that VMs of this kind may be launched soon, so that the hypervisor can prepare for
+    /// them in the background.
     fn expect_kind(&self, kind: &berth_model::availability::witness::MachineKind);
 
-    /// Ends what was made ahead and is nobody's; for a node that ends.
+    /// Releases the unused resources that were prepared in advance, such as spare VMs. Called when
+    /// the node shuts down.
     async fn close(&self);
 
-    /// Opens a disk that no machine has, for reading alone unless `writes`; else [`LaunchError::DiskInUse`]. One
-    /// that is dropped unclosed is closed soon after.
+    /// Opens a volume disk without a VM, read-only unless `disk.writes` is set. Fails with
+    /// [`LaunchError::DiskInUse`] if a VM has the disk open. A handle that is dropped without
+    /// `close` is closed shortly afterwards.
     async fn open(&self, disk: &VolumeDisk) -> Result<Box<dyn OpenDisk>, LaunchError>;
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GuestCpu {
     pub level: berth_model::cluster::cpu::CpuLevel,
-    /// Only if guests see the vendor of the host's CPU.
+    /// The host CPU's vendor, set only if guests can see it.
     pub vendor: Option<String>,
 }
 
-/// A turn to boot, given back when it is dropped.
+/// Permission to boot a VM, released on drop.
 #[derive(Debug, Default)]
 pub struct BootSlot(pub Option<tokio::sync::OwnedSemaphorePermit>);
 
@@ -142,40 +149,41 @@ pub struct BootSlot(pub Option<tokio::sync::OwnedSemaphorePermit>);
 pub struct StartGuard(Arc<()>);
 
 impl StartGuard {
-    /// The number of this guard's clones.
+    /// Returns the number of other clones of this guard.
     fn others(&self) -> usize {
         Arc::strong_count(&self.0) - 1
     }
 }
 
-/// Both directions of a byte stream.
+/// A bidirectional byte stream.
 pub trait GuestStream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> GuestStream for S {}
 
-/// One machine that was started.
+/// A VM that has been launched or adopted.
 #[async_trait::async_trait]
 pub trait RunningVm: Migratable {
-    /// A new connection to the agent's port. Only the newest one is served.
+    /// Opens a new connection to the guest agent's port. Only the newest connection is served.
     async fn guest_link(&self) -> io::Result<Box<dyn GuestStream>>;
 
-    /// Waits until the machine's process is gone; any number of callers.
+    /// Waits until the VM's process has exited. Any number of callers may wait.
     async fn ended(&self) -> ProcessEnd;
 
-    /// Takes the power away. Nothing is lost that the guest had written through, and marks of its volumes' disks
-    /// stay good.
+    /// Powers the VM off. Data that the guest has written to its disks is preserved, and the dirty
+    /// bitmaps of its volumes stay valid.
     async fn power_off(&self);
 
-    /// As [`RunningVm::power_off`], for a machine that writes no volume and whose guest has put its disks to
-    /// rest: nothing is waited for.
+    /// Like [`RunningVm::power_off`], but does not wait for disks to close. Only for a VM with no
+    /// writable volume whose guest has quiesced its disks.
     async fn cut_power(&self) {
         self.power_off().await;
     }
 
-    /// Whether the virtual CPUs run; an error if the hypervisor does not answer in time, as when
-    /// it is frozen.
+    /// Returns whether the vCPUs are running. Fails if the hypervisor does not respond in time, for
+    /// example because it is frozen.
     async fn executing(&self) -> Result<bool, MonitorError>;
 
-    /// If it halted because a disk could not be written, lets it try again; answers whether it had.
+    /// Resumes a VM that was paused by a disk write error, which retries the write. Returns whether
+    /// the VM was paused for that reason.
     async fn unstall(&self) -> Result<bool, MonitorError>;
 
     /// Whether a disk has failed and must be reopened. After an NFSv4 server has expired a client,
@@ -184,33 +192,33 @@ pub trait RunningVm: Migratable {
         false
     }
 
-    /// Halts the virtual CPUs, and lets them go on.
+    /// Pauses the vCPUs until [`RunningVm::resume`].
     async fn pause(&self) -> Result<(), MonitorError>;
     async fn resume(&self) -> Result<(), MonitorError>;
 
-    /// Gives the disk the volume's size if it has less, while the machine runs.
+    /// Grows a running VM's disk to the volume's size, if the disk is smaller.
     async fn grow(&self, disk: &VolumeDisk) -> Result<(), MonitorError>;
 
     /// The id of the VM's NIC socket, if it has one.
     fn cable(&self) -> Option<String>;
 
-    /// What the hypervisor process itself costs, `None` if there is none.
+    /// Returns the resource usage of the hypervisor process, or `None` if there is no process.
     fn usage(&self) -> Option<ProcessUsage>;
 
-    /// `None` if the machine does not have it.
+    /// Returns a handle to the volume's disk, or `None` if the volume is not attached to this VM.
     async fn disk(&self, volume: VolumeId) -> Result<Option<Box<dyn OpenDisk>>, MonitorError>;
 }
 
 /// How a VM's process ended, as far as this node knows.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ProcessEnd {
-    /// Whether the guest itself had the power switched off.
+    /// Whether the guest itself initiated the power-off.
     pub by_guest: bool,
-    /// What the hypervisor and the guest's kernel said last; empty if nothing.
+    /// The last output of the hypervisor and the guest kernel. May be empty.
     pub last_words: String,
 }
 
-/// Waits until a machine's end is told.
+/// Waits until a VM's exit is published on `ended`.
 async fn until_ended(mut ended: tokio::sync::watch::Receiver<Option<ProcessEnd>>) -> ProcessEnd {
     let known = ended.wait_for(Option::is_some).await.ok().map(|known| known.clone());
     match known {
@@ -220,14 +228,14 @@ async fn until_ended(mut ended: tokio::sync::watch::Receiver<Option<ProcessEnd>>
     }
 }
 
-/// Of the hypervisor process, its guest's work included.
+/// Resource usage of a hypervisor process, including its guest.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ProcessUsage {
     pub cpu: Duration,
     pub resident: berth_model::Bytes,
 }
 
-/// The hypervisor's monitor did not do as it was told.
+/// A failure of a command to the hypervisor's monitor.
 #[derive(Debug, thiserror::Error)]
 pub enum MonitorError {
     #[error("the hypervisor did not respond within {} s; it may be frozen", .0.as_secs_f64())]
@@ -242,7 +250,7 @@ pub enum MonitorError {
     Io(#[source] io::Error),
 }
 
-/// Why a machine could not be started.
+/// A failure to start a VM.
 #[derive(Debug, thiserror::Error)]
 pub enum LaunchError {
     #[error("guest {what} {} is missing; run `berth assets`, or set `assets_directory`", path.display())]
@@ -293,7 +301,8 @@ fn comma_separated(numbers: &[u16]) -> String {
 }
 
 impl LaunchError {
-    /// For `map_err`: what was being done, to which file; a full disk keeps its own name.
+    /// Returns a `map_err` closure that records the failed operation and its path. An out-of-space
+    /// error becomes [`LaunchError::DatastoreFull`].
     pub fn io(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> LaunchError {
         let path = path.to_owned();
         move |source| {
@@ -311,10 +320,10 @@ impl LaunchError {
 /// initramfs images.
 const OVERHEAD_TCG: Bytes = Bytes::mib(96);
 
-/// The same where the processor runs the guest: nothing is translated.
+/// Memory overhead of a hypervisor process under KVM, which needs no translated code.
 const OVERHEAD_KVM: Bytes = Bytes::mib(48);
 
-/// Memory that a hypervisor process costs beside its guest's.
+/// Returns the memory that a hypervisor process needs in addition to its guest's memory.
 pub const fn overhead(accelerator: Accelerator) -> Bytes {
     match accelerator {
         Accelerator::Kvm => OVERHEAD_KVM,

@@ -16,43 +16,46 @@ use std::sync::Arc;
 /// restart.
 pub struct IncomingVm {
     pub machine: Arc<dyn RunningVm>,
-    /// Takes what [`Migratable::send`] gives, and is shut down behind it.
+    /// The stream for the VM state from [`Migratable::send`]. Shut it down after the last byte.
     pub state: Box<dyn GuestStream>,
 }
 
 /// The live migration operations of a VM.
 #[async_trait::async_trait]
 pub trait Migratable: Send + Sync {
-    /// Whether its guest has a device to give memory back with.
+    /// Returns whether the guest has a memory balloon device.
     async fn has_balloon(&self) -> Result<bool, MonitorError>;
 
-    /// What its guest sees of it; `None` if all machines of this hypervisor are alike.
+    /// Returns the machine model that the guest sees, or `None` if all VMs of this hypervisor have
+    /// the same model.
     async fn model(&self) -> Result<Option<MachineModel>, MonitorError> {
         Ok(None)
     }
 
-    /// Begins to give out its state while it runs, at most `bandwidth` a second, and halts for the last of it. Where
-    /// the stream is dropped before that is out, it goes on by itself.
+    /// Starts an outgoing live migration and returns the stream of VM state, limited to `bandwidth`
+    /// per second. The VM pauses for the final pass. If the stream is dropped before the migration
+    /// completes, the VM resumes automatically.
     async fn send(&self, bandwidth: Option<Bytes>) -> Result<Box<dyn GuestStream>, MonitorError>;
 
-    /// After [`Migratable::send`]: waits until all is out and it stays halted; answers since when it is.
+    /// On the source, after [`Migratable::send`]: waits until all state has been sent. The VM stays
+    /// paused. Returns the time at which it paused.
     async fn gone_out(&self) -> Result<Timestamp, MonitorError>;
 
-    /// Waits until all of another's state is in it.
+    /// On the target: waits until all of the source VM's state has been received.
     async fn came_in(&self) -> Result<(), MonitorError>;
 
-    /// Ends what it gives out, takes its disks and runs. Repeating it is harmless.
+    /// Cancels any outgoing migration, acquires the VM's disks and resumes the guest. Idempotent.
     async fn go_on(&self) -> Result<(), MonitorError>;
 
-    /// Has its guest tell its neighbours where it is now.
+    /// Makes the guest announce its new location to the network after a migration.
     async fn announce(&self) -> Result<(), MonitorError>;
 
-    /// How far its disks and its `memory` have gone out, if it can say.
+    /// Returns how much of the VM's disks and `memory` has been sent, if known.
     async fn progress(&self, _memory: Bytes) -> Option<Progress> {
         None
     }
 
-    /// `None` if it cannot take disks along.
+    /// Returns the storage migration operations, or `None` if this VM's disks cannot be migrated.
     fn mirroring(&self) -> Option<&dyn Mirroring> {
         None
     }
@@ -64,25 +67,30 @@ pub enum CopiedDisk {
     Volume(VolumeId),
 }
 
-/// What a machine does for disks that the other does not reach. [`Migratable::go_on`] ends all of it.
+/// Storage migration of the disks that the target host cannot reach. [`Migratable::go_on`] ends all
+/// mirroring.
 #[async_trait::async_trait]
 pub trait Mirroring: Send + Sync {
-    /// Of one that waits: for each of these a stream by which the other machine writes it.
+    /// On the target VM: returns a stream for each of `disks`, through which the source writes that
+    /// disk.
     async fn take(&self, disks: &[CopiedDisk]) -> Result<Vec<Box<dyn GuestStream>>, MonitorError>;
 
-    /// After [`Migratable::came_in`]: nobody writes them any more.
+    /// On the target VM, after [`Migratable::came_in`]: stops accepting writes from the source.
     async fn has_taken(&self) -> Result<(), MonitorError>;
 
-    /// Begins to copy each through its stream, at most `bandwidth` a second beside what its guest writes.
+    /// On the source VM: starts mirroring each disk through its stream. `bandwidth` per second
+    /// limits the bulk copy, but not the guest's own writes.
     async fn mirror(
         &self,
         disks: Vec<(CopiedDisk, Box<dyn GuestStream>)>,
         bandwidth: Option<Bytes>,
     ) -> Result<(), MonitorError>;
 
-    /// Whether every copy has all, and gets what is written. An error if one broke off.
+    /// Returns whether every mirror has finished its bulk copy and is receiving the guest's writes.
+    /// Fails if a mirror has failed.
     async fn is_in_step(&self) -> Result<bool, MonitorError>;
 
-    /// After [`Migratable::send`]: waits for the halt, makes the copies complete, and lets the last of its state go.
+    /// On the source VM, after [`Migratable::send`]: waits for the guest to pause, completes the
+    /// mirrors, and lets the final VM state be sent.
     async fn switch_over(&self) -> Result<(), MonitorError>;
 }

@@ -7,18 +7,19 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// What a guest's kernel writes on its console, in the run directory. It may be emptied at any time.
+/// File in the run directory that receives the guest kernel's console output. It may be truncated
+/// at any time.
 pub const CONSOLE_FILE: &str = "console.log";
 
-/// One machine to be started.
+/// The parameters of a VM to be launched.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LaunchPlan {
     pub container: ContainerId,
     pub epoch: Epoch,
     pub vcpus: u64,
-    /// Of the whole machine.
+    /// Total memory of the VM.
     pub memory: Bytes,
-    /// As QEMU names it.
+    /// The CPU model, by its QEMU name.
     pub cpu_model: String,
     /// Root of the datastore that holds the delta disk.
     pub datastore: PathBuf,
@@ -26,14 +27,15 @@ pub struct LaunchPlan {
     pub base: PathBuf,
     pub delta: PathBuf,
     pub delta_size: Bytes,
-    /// The file that output is appended to.
+    /// The log file to which the container's output is appended.
     pub log: PathBuf,
     pub run_directory: PathBuf,
-    /// What kind it is; what the machine is attached to, its guest is told.
+    /// The network mode. Details of the attached networks are sent to the guest separately.
     pub network: NetworkMode,
-    /// The operating system's numbers of the NUMA nodes that it is bound to, evenly.
+    /// Kernel ids of the NUMA nodes to which the VM is bound, in equal parts.
     pub numa: Vec<u16>,
-    /// Its demand says how it is weighed; the simulated hypervisor plays what it says.
+    /// The container's spec. Its demand sets the VM's shares, and the simulated hypervisor derives
+    /// the VM's behaviour from it.
     pub spec: Arc<ContainerSpec>,
     pub volumes: Vec<VolumeDisk>,
 }
@@ -41,10 +43,11 @@ pub struct LaunchPlan {
 /// A volume's disk, for one run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeDisk {
-    /// As the order had it.
+    /// The volume, as described in the start order.
     pub volume: Volume,
     pub directory: PathBuf,
-    /// Else the machine opens it read-only, beside other readers.
+    /// Whether the VM opens the disk for writing. Otherwise it opens the disk read-only, shared
+    /// with other readers.
     pub writes: bool,
 }
 
@@ -60,29 +63,31 @@ pub fn machine_name(container: ContainerId, epoch: Epoch) -> String {
 }
 
 impl LaunchPlan {
-    /// Name of the machine: unique among all machines that ever run on a host.
+    /// Returns the VM's name, which is unique among all VMs that ever run on a host.
     pub fn name(&self) -> String {
         machine_name(self.container, self.epoch)
     }
 
-    /// Hardware address of its network device: locally administered, the same at every start.
+    /// Returns the MAC address of the VM's NIC. It is locally administered and stable across
+    /// restarts.
     pub fn mac(&self) -> [u8; 6] {
         let id = self.container.as_bytes();
         [0x52, 0x54, 0x00, id[0], id[1], id[2]]
     }
 }
 
-/// How long a start may take until it is given up, and a silent agent until it is held for dead.
+/// Timeouts for starting and stopping a VM, and for declaring an unresponsive guest agent dead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Deadlines {
-    /// From the hypervisor's start to the agent's first word.
+    /// Timeout from the start of the hypervisor to the guest agent's first message.
     pub boot: Duration,
-    /// From there to the process running.
+    /// Timeout from the guest agent's first message to the start of the container's process.
     pub setup: Duration,
-    /// From SIGKILL to the process's end, and from there to the power going off by itself.
+    /// Timeout from SIGKILL to the process's exit, and again from that exit to the guest's own
+    /// power-off.
     pub end: Duration,
-    /// Silence of an agent whose machine executes.
+    /// How long the guest agent may be unresponsive while the VM's vCPUs are running.
     pub silence: Duration,
 }
 

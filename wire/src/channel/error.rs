@@ -1,6 +1,6 @@
-//! Why a channel does not take a message, or cannot go on.
+//! Errors of the guest channel.
 
-/// The message was not taken.
+/// The reason why a message could not be queued.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Full {
     #[error("the channel's window is full; retry after the peer has acknowledged messages")]
@@ -9,11 +9,11 @@ pub enum Full {
     TooLong { length: usize, limit: usize },
 }
 
-/// The channel cannot go on as it is.
+/// An error that interrupts or ends the channel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ChannelError {
-    /// On a host: connect again, or call `reconnected` with a new nonce on the same pipe. On a
-    /// guest: nothing to do, the channel tells the host by itself.
+    /// The stream lost sync. A host must reconnect, or call `reconnected` with a new nonce on the
+    /// same pipe. A guest need not act, because the channel notifies the host.
     #[error("the channel is out of sync; the host must repeat the handshake")]
     OutOfStep,
     #[error("the guest has lost the state of this channel; it is not the same guest as before")]

@@ -1,22 +1,28 @@
-//! The frames of the channel: layout, checks, and finding them again in a damaged stream.
+//! Channel frames: layout, checksums, and resynchronization in a corrupt stream.
 //!
 //! ```text
 //! magic u32 | kind u8 | flags u8 | 0 u16 | length u32 | sequence u64 | taken u64 | crc32 u32
 //! payload
 //! ```
-//! All little-endian; the checksum covers everything after the magic but itself. Hello and
-//! HelloReply have a payload of fixed length, so that a search for one never waits for more than
-//! that. Of summed data the checksum covers two sums in place of the payload: a guest without hardware
-//! virtualisation adds eight bytes in less time than CRC-32 takes for one.
 //!
-//! Guarantees: never panics on any bytes, holds at most one frame beside what was pushed last.
+//! All fields are little-endian. The checksum covers everything after the magic, except the
+//! checksum field. Hello and HelloReply have fixed-length payloads, so a search for them never
+//! waits for more than that length.
+//!
+//! In a summed data frame, the CRC covers two running sums of the payload instead of the payload
+//! itself. Without hardware virtualisation, a guest adds eight bytes faster than CRC-32 processes
+//! one byte.
+//!
+//! Guarantees: the decoder never panics on any input, and buffers at most one frame in addition to
+//! the most recently pushed bytes.
 
-/// No byte of it is zero, so filler never looks like a frame.
+/// Frame magic. Contains no zero byte, so that the zero filler never looks like a frame.
 const MAGIC: [u8; 4] = [0xb7, b'c', b'h', 0x1a];
 pub(super) const HEADER: usize = 32;
-/// Largest payload of a frame: with its header it fits one buffer of the guest's port driver.
+/// Maximum payload of a frame. With its header, a frame fits in one buffer of the guest's
+/// virtio-serial driver.
 pub(super) const CHUNK: usize = 32 * 1024 - HEADER;
-/// What goes before a Hello: enough to complete any frame that was cut short.
+/// Number of zero bytes sent before a Hello: enough to complete any truncated frame.
 pub(super) const FILLER: usize = HEADER + CHUNK;
 
 const HELLO: usize = 36;
@@ -24,13 +30,13 @@ const HELLO_REPLY: usize = 29;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Hello {
-    /// Fresh for each connection.
+    /// Random value, new for each connection.
     pub nonce: u64,
-    /// The first nonce of this host endpoint's life: who it is.
+    /// Identifies the host endpoint: the first nonce that it used.
     pub incarnation: u64,
-    /// Next sequence number that the host waits for; meaningless on its first Hello.
+    /// Next sequence number that the host expects. Meaningless in the host's first Hello.
     pub expected: u64,
-    /// Everything below was taken.
+    /// Acknowledges all chunks with lower sequence numbers.
     pub taken: u64,
     pub protocol_min: u16,
     pub protocol_max: u16,
@@ -39,9 +45,10 @@ pub(super) struct Hello {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct HelloReply {
     pub nonce: u64,
-    /// The guest did not know this incarnation and starts its numbers anew.
+    /// Whether this host incarnation is new to the guest, which has therefore reset its receive
+    /// sequence.
     pub fresh: bool,
-    /// Next sequence number that the guest waits for.
+    /// Next sequence number that the guest expects.
     pub expected: u64,
     /// The sequence number that the guest will send first.
     pub sends_from: u64,
@@ -62,22 +69,22 @@ pub(super) enum Frame {
     Ack {
         taken: u64,
     },
-    /// The guest is out of step and waits for a Hello.
+    /// The guest is out of sync and waits for a Hello.
     Lost,
 }
 
-/// Which frames a decoder looks for.
+/// Selects the frames that the decoder accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Mode {
-    /// Frame follows frame; anything else is damage.
+    /// Expect consecutive frames. Anything else is corruption.
     InStep,
-    /// Skip everything that is no whole and sound Hello.
+    /// Skip everything except a complete, valid Hello.
     SeekHello,
-    /// Skip everything that is no whole and sound HelloReply with this nonce.
+    /// Skip everything except a complete, valid HelloReply with this nonce.
     SeekReply(u64),
 }
 
-/// The stream is no stream of frames here.
+/// The stream has no valid frame at the current position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Damaged;
 
@@ -89,7 +96,7 @@ const KIND_LOST: u8 = 5;
 const FLAG_LAST: u8 = 1;
 const FLAG_SUMMED: u8 = 2;
 
-/// Appends a frame to `out`.
+/// Appends a Hello frame to `out`.
 pub(super) fn write_hello(hello: &Hello, out: &mut Vec<u8>) {
     let mut payload = Vec::with_capacity(HELLO);
     for number in [hello.nonce, hello.incarnation, hello.expected, hello.taken] {
@@ -115,7 +122,7 @@ pub(super) fn write_data(sequence: u64, taken: u64, last: bool, payload: &[u8], 
     write(KIND_DATA, if last { FLAG_LAST } else { 0 }, sequence, taken, payload, out);
 }
 
-/// As [`write_data`], for a peer that knows summed data.
+/// Like [`write_data`], but uses the cheaper sum-based checksum, which the peer must support.
 pub(super) fn write_summed_data(
     sequence: u64,
     taken: u64,
@@ -162,7 +169,8 @@ fn checksum(flags: u8, header: &[u8], payload: &[u8]) -> u32 {
     hasher.finalize()
 }
 
-/// Of the payload's words, and of the sums on the way, which tell their order.
+/// Computes a Fletcher-style checksum: the sum of the payload's 64-bit words, and the sum of the
+/// running totals, which detects reordering.
 fn sums(payload: &[u8]) -> [u64; 2] {
     let (words, rest) = payload.as_chunks::<8>();
     let mut last = [0; 8];
@@ -185,7 +193,6 @@ fn sums(payload: &[u8]) -> [u64; 2] {
     [plain, ordered]
 }
 
-/// The header of a frame.
 struct FrameHeader {
     kind: u8,
     flags: u8,
@@ -196,7 +203,7 @@ struct FrameHeader {
 }
 
 impl FrameHeader {
-    /// `None` if these bytes open no frame.
+    /// Parses a frame header. Returns `None` if the bytes are not a valid header.
     fn read(bytes: &[u8; HEADER]) -> Option<FrameHeader> {
         if bytes[..4] != MAGIC || bytes[6] != 0 || bytes[7] != 0 {
             return None;
@@ -250,7 +257,7 @@ impl FrameHeader {
     }
 }
 
-/// Cuts a byte stream into frames.
+/// Splits a byte stream into frames.
 #[derive(Debug, Default)]
 pub(super) struct Decoder {
     buffer: Vec<u8>,
@@ -274,19 +281,21 @@ impl Decoder {
         self.buffer.len()
     }
 
-    /// The next frame that `mode` looks for; `None` when more bytes are needed.
+    /// Returns the next frame that `mode` accepts, or `None` if more bytes are needed.
     ///
-    /// After `Damaged` the damaged frame is skipped, by the length that it claims.
+    /// On `Damaged`, the corrupt frame is skipped, using the length in its header.
     pub fn next(&mut self, mode: Mode) -> Result<Option<Frame>, Damaged> {
         loop {
             let bytes = &self.buffer[self.start..];
-            // Filler between frames; also what a search meets most.
+            // Fast path for zero filler between frames, which is also most of the input during
+            // resynchronization.
             if bytes.first() == Some(&0) {
                 self.start += bytes.iter().take_while(|byte| **byte == 0).count();
                 continue;
             }
             let Some(first) = bytes.first_chunk::<HEADER>() else {
-                // A short rest that cannot become a frame is damage already, not at the next byte.
+                // Report corruption as soon as a partial header cannot match the magic, without
+                // waiting for more bytes.
                 let known = bytes.len().min(MAGIC.len());
                 if bytes[..known] == MAGIC[..known] {
                     return Ok(None);

@@ -39,21 +39,24 @@ mod tests;
 pub use endpoint::Endpoint;
 pub use error::{ChannelError, Full};
 
-/// Largest message to the guest, in bytes: a spec with a long environment fits.
+/// Maximum size of a message to the guest, in bytes. Fits a container spec with a large
+/// environment.
 pub const TO_GUEST_MESSAGE_MAX: usize = 2 << 20;
 /// Largest message to the host, in bytes.
 pub const TO_HOST_MESSAGE_MAX: usize = 128 << 10;
 
-/// Most that may be sent to the guest and not yet taken, in cost units (see [`cost`]).
+/// Flow-control window towards the guest: the limit on unacknowledged data, in [`cost`] units.
 const TO_GUEST_WINDOW: usize = 4 << 20;
-/// The same to the host, which has a thousand guests and does not trust them.
+/// Flow-control window towards the host. Small, because a host may have a thousand untrusted
+/// guests.
 const TO_HOST_WINDOW: usize = 256 << 10;
 
-/// The first protocol, as `berth_model::guest` counts them, whose peers know summed data, see `frame`.
+/// First guest protocol version (see `berth_model::guest`) that supports the cheaper sum-based
+/// checksum for data frames (see `frame`).
 const SUMS_SINCE: u16 = 4;
 
-/// What a chunk counts against a window: its bytes, and its bookkeeping, so that a flood of empty
-/// messages is bounded too.
+/// Returns a chunk's cost against the flow-control window: its length plus a fixed overhead, so
+/// that a flood of empty messages is bounded too.
 const fn cost(payload: usize) -> usize {
     payload + 64
 }

@@ -1,11 +1,12 @@
-//! Two endpoints over pipes that are cut at any byte, beside the plain list of what was sent.
+//! Tests two endpoints over pipes that can be cut at any byte, and compares received with sent
+//! messages.
 
 mod random;
 
 use super::frame::{self, Decoder, Frame, Mode};
 use super::{ChannelError, Endpoint, Full, SUMS_SINCE, TO_GUEST_MESSAGE_MAX, TO_HOST_MESSAGE_MAX};
 
-/// Both ends and what is between them.
+/// A host endpoint, a guest endpoint and the pipes between them.
 struct Wire {
     host: Endpoint,
     guest: Endpoint,
@@ -46,7 +47,8 @@ impl Wire {
         self.host.reconnected(nonce);
     }
 
-    /// The host end goes away: of what is in flight only a part arrives, and the rest never.
+    /// Simulates a disconnect, in which only the given fraction of the bytes in flight arrives,
+    /// then reconnects.
     fn cut(&mut self, keep_to_guest: (f64, f64), keep_to_host: (f64, f64)) {
         for (pipe, (from, to)) in
             [(&mut self.to_guest, keep_to_guest), (&mut self.to_host, keep_to_host)]
@@ -65,7 +67,8 @@ impl Wire {
         endpoint.written(count);
     }
 
-    /// Moves up to `most` bytes each way. Says hello again where the host fell out of step.
+    /// Transfers up to `most` bytes in each direction. Repeats the handshake if the host loses
+    /// sync.
     fn step(&mut self, most: usize) {
         Self::write(&mut self.host, &mut self.to_guest, most);
         Self::write(&mut self.guest, &mut self.to_host, most);
@@ -100,7 +103,7 @@ fn drain(endpoint: &mut Endpoint) -> Vec<Vec<u8>> {
     std::iter::from_fn(|| endpoint.pop()).collect()
 }
 
-/// Settles and takes until nothing moves any more.
+/// Transfers bytes and pops messages until both ends are idle.
 fn finish(wire: &mut Wire, at_guest: &mut Vec<Vec<u8>>, at_host: &mut Vec<Vec<u8>>) {
     loop {
         wire.settle();
@@ -189,7 +192,7 @@ fn a_host_that_is_restored_elsewhere_loses_and_repeats_nothing() {
         wire.host.send(message).unwrap();
     }
     wire.settle();
-    // Neither hears that the other took it.
+    // Each side pops a message, but the acknowledgements are not delivered before the save.
     assert_eq!(wire.host.pop(), Some(b"one".to_vec()));
     assert_eq!(wire.guest.pop(), Some(b"one".to_vec()));
     let long = vec![7; 100_000];
@@ -261,7 +264,7 @@ fn a_hello_inside_a_payload_that_was_cut_is_not_heard() {
     assert_eq!(drain(&mut wire.guest), [payload]);
 }
 
-/// A host that met a guest, and will get frames made by hand.
+/// Returns a host endpoint that has completed the handshake, for feeding with hand-built frames.
 fn host_in_step() -> Endpoint {
     let mut wire = Wire::connected();
     assert!(wire.host.in_step());

@@ -1,9 +1,10 @@
-//! A serde deserializer over bytes in bincode's standard configuration. bincode decodes each scalar.
+//! A serde deserializer for bincode's standard configuration. It delegates each scalar to bincode.
 //!
-//! bincode's own deserializer allocates a string before it has checked that the input is that long. Its
-//! only guard is a limit that is a type parameter, so a limit that follows the size of the input compiles
-//! the decoder of every message once for each step. This one borrows strings from the input first, which
-//! needs no limit. `agrees_with_bincode` holds the two together.
+//! bincode's own deserializer allocates a string before checking that the input is long enough. The
+//! only guard is a limit given as a type parameter, so a limit that scales with the input size
+//! would instantiate every message's decoder once per size class. This deserializer first borrows
+//! strings from the input, which needs no limit. The test `agrees_with_bincode` checks that both
+//! decode alike.
 
 use bincode::error::{AllowedEnumVariants, DecodeError};
 use bincode::{BorrowDecode, config};
@@ -14,7 +15,7 @@ use serde::de::{
 
 type Result<T> = std::result::Result<T, DecodeError>;
 
-/// The bytes that are not decoded yet.
+/// The remaining undecoded bytes.
 pub struct Input<'de>(pub &'de [u8]);
 
 impl<'de> Input<'de> {
@@ -47,7 +48,8 @@ macro_rules! scalars {
     )*};
 }
 
-/// Sequences without a length on the wire: the type says how many items follow.
+/// Generates the methods for sequences without an encoded length, whose item count comes from the
+/// type.
 macro_rules! items {
     ($($method:ident($($name:ident: $kind:ty),*) => $left:expr,)*) => {$(
         fn $method<V: Visitor<'de>>(self, $($name: $kind,)* visitor: V) -> Result<V::Value> {
@@ -172,7 +174,8 @@ struct Items<'a, 'de> {
 }
 
 impl Items<'_, '_> {
-    /// Bounded by the input, so that a false length reserves little.
+    /// Returns a size hint capped at the remaining input length, so that a false length cannot
+    /// cause a large allocation.
     #[inline]
     fn expected(&self) -> Option<usize> {
         Some(self.left.min(self.input.0.len()))
@@ -188,7 +191,7 @@ impl<'de> SeqAccess<'de> for Items<'_, 'de> {
             return Ok(None);
         }
         self.left -= 1;
-        // A match, because `map` and `?` would be compiled once more for each type of field.
+        // Use `match`, because `map` and `?` would be monomorphized once more for each field type.
         match seed.deserialize(&mut *self.input) {
             Ok(value) => Ok(Some(value)),
             Err(error) => Err(error),
@@ -285,7 +288,7 @@ mod tests {
             let ours = Value::deserialize(&mut input).ok();
             let ours = ours.map(|value| (value, bytes.len() - input.0.len()));
             prop_assert!(ours.is_some() || !damage.is_empty());
-            // As text, because NaN does not equal itself.
+            // Compare the debug output, because NaN does not equal itself.
             prop_assert_eq!(format!("{ours:?}"), format!("{theirs:?}"));
         }
     }

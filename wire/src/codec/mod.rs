@@ -14,7 +14,7 @@ use input::Input;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// Why bytes are not a value of the wanted type.
+/// An error from decoding a value.
 #[derive(Debug, thiserror::Error)]
 pub enum CodecError {
     #[error("message of {length} bytes exceeds the limit of {limit}")]
@@ -25,9 +25,10 @@ pub enum CodecError {
     Malformed(#[source] DecodeError),
 }
 
-/// Encodes a value. Our types hold nothing that bincode refuses, so this cannot fail.
+/// Encodes a value. Cannot fail, because berth's types contain nothing that bincode rejects.
 pub fn encode<T: Serialize>(value: &T) -> Vec<u8> {
-    // Most values fit, and growing from nothing would cost more than encoding them.
+    // Preallocate enough for most values: growing an empty buffer would cost more than the
+    // encoding.
     let mut bytes = Vec::with_capacity(512);
     bincode::serde::encode_into_std_write(value, &mut bytes, config::standard())
         .expect("our types hold only what bincode can encode");
@@ -102,7 +103,7 @@ mod tests {
     #[test]
     fn a_length_that_lies_in_a_long_message_claims_little() {
         let mut bytes = encode(&["a".repeat(1 << 20), String::new()].to_vec());
-        // In place of the last text's length.
+        // Replace the length of the last string with 100 MiB.
         bytes.pop();
         bytes.push(252);
         bytes.extend_from_slice(&(100_u32 << 20).to_le_bytes());
@@ -114,7 +115,8 @@ mod tests {
         #[test]
         fn any_bytes_are_a_value_or_an_error(bytes: Vec<u8>) {
             if let Ok(value) = decode::<Sample>(&bytes, 1000) {
-                // bincode accepts a number in more spellings than one; the value is what counts.
+                // bincode accepts several encodings of the same number, so compare values instead
+                // of bytes.
                 proptest::prop_assert_eq!(decode::<Sample>(&encode(&value), 1000).unwrap(), value);
             }
             proptest::prop_assert!(decode::<Vec<Vec<String>>>(&bytes, 0).is_err() || bytes.is_empty());

@@ -1,4 +1,4 @@
-//! Files of the authority: new ones never overwrite, replaced ones are never seen half written.
+//! File operations of the CA. Creating a file never overwrites, and replacing a file is atomic.
 
 use super::PkiError;
 use std::fs;
@@ -6,7 +6,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-/// Readable by its owner alone.
+/// File mode for keys: accessible only to the owner.
 pub const PRIVATE: u32 = 0o600;
 pub const PUBLIC: u32 = 0o644;
 
@@ -18,7 +18,7 @@ pub fn read(path: &Path) -> Result<String, PkiError> {
     fs::read_to_string(path).map_err(file_error("read", path))
 }
 
-/// The same, where there may be none.
+/// Reads a file, or returns `None` if it does not exist.
 pub fn read_if_there(path: &Path) -> Result<Option<String>, PkiError> {
     match fs::read_to_string(path) {
         Ok(text) => Ok(Some(text)),
@@ -37,7 +37,8 @@ pub fn write_new(path: &Path, content: &[u8], mode: u32) -> Result<(), PkiError>
         Err(error) => return Err(file_error("create", path)(error)),
     };
     file.write_all(content).and_then(|()| file.sync_all()).map_err(|error| {
-        // A partial file would block the next attempt. Report the first error, not this one.
+        // Remove the partial file, which would block the next attempt. Ignore a failure to remove
+        // it, so that the write error is reported.
         let _ = remove(path);
         file_error("write", path)(error)
     })
@@ -52,7 +53,7 @@ pub fn replace(path: &Path, content: &[u8], mode: u32) -> Result<(), PkiError> {
     fs::rename(&staged, path).map_err(file_error("replace", path))
 }
 
-/// Gone afterwards, whether it was there or not.
+/// Removes a file. Succeeds if the file does not exist.
 pub fn remove(path: &Path) -> Result<(), PkiError> {
     match fs::remove_file(path) {
         Ok(()) => Ok(()),

@@ -31,15 +31,15 @@ use crate::tls::TlsFiles;
 
 const CERTIFICATE_FILE: &str = "ca.pem";
 const KEY_FILE: &str = "ca.key";
-/// During a rotation: the new authority's certificate, signed by the old one.
+/// Exists during a rotation: the new CA's certificate, cross-signed by the old CA.
 const CROSS_FILE: &str = "ca-cross.pem";
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
-/// How long the authority is valid, in days.
+/// Validity of the CA certificate, in days.
 const AUTHORITY_DAYS: u32 = 3650;
-/// How long an issued certificate is valid if nobody says, and at most, in days.
+/// Default and maximum validity of an issued certificate, in days.
 pub const ISSUED_DAYS: u32 = 825;
 
-/// Why the authority could not do it.
+/// An error from a CA operation.
 #[derive(Debug, thiserror::Error)]
 pub enum PkiError {
     #[error("cannot {verb} {path}")]
@@ -85,14 +85,15 @@ pub enum PkiError {
     Certificate(#[from] rcgen::Error),
 }
 
-/// The authority of one cell, with its key in memory.
+/// The CA of a cell, with its private key in memory.
 pub struct Authority {
     cell: String,
-    /// Every authority that the cell trusts, the oldest first: two during a rotation.
+    /// All CA certificates that the cell trusts, oldest first. There are two during a rotation.
     trusted_pem: String,
-    /// The one whose key this is.
+    /// The CA certificate that matches the key in `issuer`.
     own_pem: String,
-    /// Goes with what is issued while some trust the old authority alone.
+    /// The cross-signed CA certificate. During a rotation it is appended to issued certificates,
+    /// for peers that trust only the old CA.
     cross_pem: Option<String>,
     certificate_path: PathBuf,
     issuer: Issuer<'static, KeyPair>,
@@ -106,7 +107,7 @@ impl std::fmt::Debug for Authority {
 }
 
 impl Authority {
-    /// Makes an authority and keeps it in `dir` as `ca.pem` and `ca.key`.
+    /// Creates a CA and stores it in `dir` as `ca.pem` and `ca.key`.
     pub fn create(cell: &str, dir: &Path) -> Result<Self, PkiError> {
         if !is_word(cell) {
             return Err(PkiError::BadName(cell.to_owned()));
@@ -114,19 +115,20 @@ impl Authority {
         files::create_folder(dir)?;
         let key = KeyPair::generate()?;
         let own_pem = authority_params(cell, 1).self_signed(&key)?.pem();
-        // The key first: a certificate without its key would look like a whole authority.
+        // Write the key first, because `ca.pem` without its key would look like a complete CA.
         let key_path = dir.join(KEY_FILE);
         files::write_new(&key_path, key.serialize_pem().as_bytes(), files::PRIVATE)?;
         let certificate_path = dir.join(CERTIFICATE_FILE);
         let written = files::write_new(&certificate_path, own_pem.as_bytes(), files::PUBLIC);
         written.inspect_err(|_| {
-            // One may be there whose key is kept elsewhere: another's must not stand beside it.
+            // `ca.pem` may already exist, with its key stored elsewhere. Do not leave a mismatched
+            // key next to it.
             let _ = files::remove(&key_path);
         })?;
         Self::load(dir)
     }
 
-    /// Reads the authority that [`Self::create`] kept in `dir`.
+    /// Loads the CA that [`Self::create`] stored in `dir`.
     pub fn load(dir: &Path) -> Result<Self, PkiError> {
         let certificate_path = dir.join(CERTIFICATE_FILE);
         let trusted_pem = files::read(&certificate_path)?;
@@ -142,7 +144,7 @@ impl Authority {
         Ok(Self { cell, trusted_pem, own_pem, cross_pem, certificate_path, issuer, issued_days })
     }
 
-    /// The same, but what it issues is valid for so many days, [`ISSUED_DAYS`] at most.
+    /// Sets the validity of issued certificates to `days`, capped at [`ISSUED_DAYS`].
     #[must_use]
     pub fn issuing_for(self, days: u32) -> Self {
         Self { issued_days: days.min(ISSUED_DAYS), ..self }
@@ -152,13 +154,14 @@ impl Authority {
         &self.cell
     }
 
-    /// What every process of the cell must trust: two certificates during a rotation.
+    /// Returns the CA certificates that every process of the cell must trust. There are two during
+    /// a rotation.
     pub fn certificate_pem(&self) -> &str {
         &self.trusted_pem
     }
 
-    /// Issues a certificate; `names` are DNS names and addresses. Answers certificate and key in
-    /// PEM.
+    /// Generates a key and issues a certificate for it. `names` are DNS names and IP addresses.
+    /// Returns the certificate and the key as PEM.
     pub fn issue(&self, identity: &Identity, names: &[&str]) -> Result<(String, String), PkiError> {
         let key = KeyPair::generate()?;
         Ok((self.certify(identity, names, &key)?, key.serialize_pem()))
@@ -185,7 +188,8 @@ impl Authority {
         self.certify_as_of(identity, names, key, since_epoch(), self.issued_days)
     }
 
-    /// `issued` is the time that revocations go by.
+    /// Issues a certificate that records `issued` as its issue time, which revocations are compared
+    /// with.
     fn certify_as_of(
         &self,
         identity: &Identity,
@@ -222,7 +226,8 @@ impl Authority {
         Ok(chain)
     }
 
-    /// Issues a certificate into `dir` as `<stem>.pem` and `<stem>.key`, in place of an older one.
+    /// Issues a certificate and writes it to `dir` as `<stem>.pem` and `<stem>.key`, replacing
+    /// existing files.
     pub fn issue_files(
         &self,
         identity: &Identity,
@@ -240,16 +245,16 @@ impl Authority {
     }
 }
 
-/// A fresh key and a request to certify it, both in PEM: what [`Authority::sign`] takes, and what
-/// stays where it was made.
+/// Generates a private key. Returns a signing request for [`Authority::sign`] and the key, both as
+/// PEM. The key must stay on this machine.
 pub fn request() -> Result<(String, String), PkiError> {
     let key = KeyPair::generate()?;
     let request = CertificateParams::default().serialize_request(&key)?;
     Ok((request.pem()?, key.serialize_pem()))
 }
 
-/// Makes sure that files can be kept in `dir`, which is made if need be. To be asked before a token is
-/// spent on what is to be kept there.
+/// Creates `dir` if necessary and checks that it is writable. Call this before spending a join
+/// token on a certificate to be stored there.
 pub fn prepare(dir: &Path) -> Result<(), PkiError> {
     files::create_folder(dir)?;
     let trial = dir.join("trial");
@@ -257,8 +262,8 @@ pub fn prepare(dir: &Path) -> Result<(), PkiError> {
     files::remove(&trial)
 }
 
-/// Writes what a machine got when it joined: `ca.pem`, `<stem>.pem` and `<stem>.key`, in place of those
-/// from when it joined before.
+/// Writes the credentials from a join to `dir` as `ca.pem`, `<stem>.pem` and `<stem>.key`,
+/// replacing the files of an earlier join.
 pub fn keep(
     dir: &Path,
     stem: &str,
@@ -276,8 +281,8 @@ pub fn keep(
     Ok(TlsFiles { ca, certificate: certificate_path, key: key_path })
 }
 
-/// `below` is how many authorities may stand between this one and a certificate of a process: one
-/// during a rotation.
+/// Returns the parameters of a CA certificate. `path_length` is the number of intermediate CAs
+/// allowed below it; a rotation needs one.
 fn authority_params(cell: &str, below: u8) -> CertificateParams {
     let mut params = CertificateParams::default();
     let mut name = DistinguishedName::new();
@@ -290,7 +295,7 @@ fn authority_params(cell: &str, below: u8) -> CertificateParams {
     params
 }
 
-/// The certificates in a text, each as it stands there.
+/// Splits a PEM bundle into its certificates, preserving the text of each.
 fn certificates(pem: &str) -> Vec<&str> {
     const END: &str = "-----END CERTIFICATE-----";
     let ends = pem.match_indices(END).map(|(at, _)| {
@@ -301,7 +306,7 @@ fn certificates(pem: &str) -> Vec<&str> {
     ends.map(|end| &pem[std::mem::replace(&mut from, end)..end]).collect()
 }
 
-/// Whether a certificate is of this key.
+/// Returns whether the certificate's public key matches `key`.
 fn is_of(pem: &str, key: &KeyPair) -> bool {
     let Ok((_, pem)) = x509_parser::pem::parse_x509_pem(pem.as_bytes()) else { return false };
     X509Certificate::from_der(&pem.contents).is_ok_and(|(_, certificate)| {
@@ -319,7 +324,7 @@ fn alternative_name(name: &str) -> Result<SanType, PkiError> {
     Ok(SanType::DnsName(name.to_owned().try_into()?))
 }
 
-/// The cell stands in the organisation of the authority's subject.
+/// Reads the cell id from the organization field of the CA certificate's subject.
 fn cell_of(certificate_pem: &str) -> Option<String> {
     let (_, pem) = x509_parser::pem::parse_x509_pem(certificate_pem.as_bytes()).ok()?;
     cell_of_authority(&CertificateDer::from(pem.contents))
@@ -334,7 +339,7 @@ pub(crate) fn cell_of_authority(certificate: &CertificateDer<'_>) -> Option<Stri
 fn set_validity(params: &mut CertificateParams, days: u32) {
     let epoch = date_time_ymd(1970, 1, 1);
     let now = since_epoch();
-    // A peer's clock may be behind ours.
+    // Backdate by a day, because a peer's clock may be behind.
     params.not_before = epoch + now.saturating_sub(DAY);
     params.not_after = epoch + now + DAY * days;
 }
@@ -368,7 +373,7 @@ mod tests {
         let refused =
             || matches!(Authority::create("cell-1", dir.path()), Err(PkiError::AlreadyThere(_)));
         assert!(refused());
-        // Its key is kept elsewhere.
+        // Simulate a CA whose key is stored elsewhere.
         fs::remove_file(dir.path().join(KEY_FILE)).unwrap();
         assert!(refused() && !dir.path().join(KEY_FILE).exists());
     }

@@ -1,7 +1,8 @@
-//! Renewal: a certificate with the identity, names and lifetime of an earlier one.
+//! Certificate renewal: issues a certificate with the same identity, names and lifetime as an
+//! earlier certificate.
 //!
-//! It also keeps that one's time of issue. So a revocation of the earlier certificate covers the renewed one, even
-//! if both happen at the same moment.
+//! The renewed certificate also keeps the original issue time. A revocation of the earlier
+//! certificate therefore covers the renewed certificate, even if revocation and renewal race.
 
 use super::{Authority, DAY, ISSUED_DAYS, PkiError, files};
 use crate::identity::Peer;
@@ -13,7 +14,8 @@ use std::time::Duration;
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
 impl Authority {
-    /// The caller has verified `earlier`, and that `request` comes from its holder.
+    /// Renews `earlier` for the key in `request`. The caller must have verified `earlier`, and that
+    /// `request` comes from its subject.
     pub fn renew(&self, earlier: &CertificateDer<'_>, request: &str) -> Result<String, PkiError> {
         let request = CertificateSigningRequestParams::from_pem(request)?;
         let peer = Peer::from_certificate(earlier).map_err(|_| PkiError::NotRenewable)?;
@@ -24,7 +26,7 @@ impl Authority {
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
         let validity = parsed.validity();
         let seconds = validity.not_after.timestamp() - validity.not_before.timestamp();
-        // It was valid from a day before it was made.
+        // Subtract the day by which certificates are backdated.
         let days = (seconds.unsigned_abs() / DAY.as_secs()).saturating_sub(1);
         let days = u32::try_from(days).unwrap_or(ISSUED_DAYS).clamp(1, ISSUED_DAYS);
         let issued = Duration::from_millis(peer.issued_at_ms);
@@ -32,7 +34,7 @@ impl Authority {
     }
 }
 
-/// A signing request in PEM for the key in a file.
+/// Creates a PEM signing request for the private key in the file `key`.
 pub fn request_for(key: &Path) -> Result<String, PkiError> {
     let key = KeyPair::from_pem(&files::read(key)?)?;
     Ok(CertificateParams::default().serialize_request(&key)?.pem()?)

@@ -21,11 +21,13 @@ use super::{
 use rcgen::KeyPair;
 use std::path::Path;
 
-/// Makes the authority that is to follow the one in `dir`. Both are trusted from now on.
+/// Starts a rotation: creates the successor of the CA in `dir`. Both CAs are trusted until
+/// [`finish`].
 pub fn begin(dir: &Path) -> Result<Authority, PkiError> {
     let old = Authority::load(dir)?;
     let known = certificates(&old.trusted_pem);
-    // A newer one without its key was left behind by a rotation that was cut off.
+    // Refuse only if the newest CA has its key. A newer CA without a key was left by an interrupted
+    // rotation, and is replaced.
     if known.len() > 1 && known.last() == Some(&old.own_pem.as_str()) {
         return Err(PkiError::Rotating(dir.to_owned()));
     }
@@ -39,7 +41,8 @@ pub fn begin(dir: &Path) -> Result<Authority, PkiError> {
     Authority::load(dir)
 }
 
-/// Ends the trust in the old authority. Every process must have a certificate of the new one.
+/// Finishes a rotation: stops trusting the old CA. Every process must already have a certificate
+/// from the new CA.
 pub fn finish(dir: &Path) -> Result<Authority, PkiError> {
     let authority = Authority::load(dir)?;
     if authority.trusted_pem == authority.own_pem {
@@ -61,7 +64,7 @@ mod tests {
     use crate::tls::{Tls, TlsFiles};
     use std::fs;
 
-    /// A process with its own copy of `ca.pem`, as after files were carried to its machine.
+    /// A process with its own copy of `ca.pem`, as on a separate machine.
     struct Machine {
         dir: tempfile::TempDir,
         role: Role,

@@ -11,7 +11,8 @@ use rcgen::SerialNumber;
 use rustls::crypto::ring;
 use std::time::Duration;
 
-/// The first byte: no number begins with zeros, and another arrangement would have another.
+/// First byte of a serial number. It identifies this layout, and is non-zero so that the number has
+/// no leading zeros.
 const MARK: u8 = 1;
 const LENGTH: usize = 16;
 
@@ -25,7 +26,8 @@ pub(super) fn fresh(since_epoch: Duration) -> Result<SerialNumber, PkiError> {
     Ok(SerialNumber::from_slice(&bytes))
 }
 
-/// 0 for a number that says nothing of it: such a certificate is older than any revocation.
+/// Extracts the issue time from a serial number. Returns 0 for any other layout, so that such a
+/// certificate predates every revocation.
 pub(crate) fn issued_at_ms(serial: &[u8]) -> u64 {
     let Some((&[MARK, a, b, c, d, e, f, g], rest)) = serial.split_first_chunk::<8>() else {
         return 0;

@@ -24,7 +24,7 @@ pub const HEADER: usize = 32;
 /// Largest payload of one record, in bytes.
 pub const PAYLOAD_MAX: usize = 64 << 10;
 
-/// No byte of it is zero: a hole in the file is no record.
+/// Record magic. Contains no zero byte, so that a hole in the file never looks like a record.
 const MAGIC: [u8; 4] = [0xb7, b'l', b'o', 0x1a];
 
 /// Which stream a record belongs to.
@@ -32,7 +32,7 @@ const MAGIC: [u8; 4] = [0xb7, b'l', b'o', 0x1a];
 pub enum Stream {
     Stdout,
     Stderr,
-    /// Last record of a log: how the process ended. The payload is an encoded exit status.
+    /// The last record of a log, whose payload is the process's encoded exit status.
     Exit,
 }
 
@@ -66,7 +66,7 @@ pub struct Record {
     pub offset: u64,
 }
 
-/// Why a log ends where a record should begin.
+/// Corruption in a log, at an offset where a record should begin.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("output log is damaged at byte {offset}: {damage}")]
 pub struct RecordError {
@@ -88,19 +88,19 @@ pub enum Damage {
     Sequence { expected: u64, found: u64 },
 }
 
-/// Makes records; one for each log.
+/// Encodes the records of one log, with consecutive sequence numbers.
 #[derive(Debug, Default)]
 pub struct RecordEncoder {
     next_sequence: u64,
 }
 
 impl RecordEncoder {
-    /// For a log whose next record has number `next_sequence`; a new log starts at 0.
+    /// Creates an encoder whose first record gets `next_sequence`. A new log starts at 0.
     pub fn starting_at(next_sequence: u64) -> RecordEncoder {
         RecordEncoder { next_sequence }
     }
 
-    /// Appends one record to `out`. Panics over [`PAYLOAD_MAX`].
+    /// Appends one record to `out`. Panics if `payload` exceeds [`PAYLOAD_MAX`].
     pub fn encode(&mut self, stream: Stream, time_ns: u64, payload: &[u8], out: &mut Vec<u8>) {
         assert!(payload.len() <= PAYLOAD_MAX, "a record holds at most {PAYLOAD_MAX} bytes");
         let length = u32::try_from(payload.len()).expect("the limit is far below 4 GiB");
@@ -118,28 +118,31 @@ impl RecordEncoder {
     }
 }
 
-/// Reads records from bytes that come as they come.
+/// Incrementally parses records from a log, fed in chunks of any size.
 #[derive(Debug)]
 pub struct RecordReader {
     buffer: Vec<u8>,
     start: usize,
-    /// Where in the log `buffer[start]` lies.
+    /// Offset of `buffer[start]` in the log.
     offset: u64,
-    /// `None` before the first record of a reader that started in the middle.
+    /// Sequence number of the next record. `None` until the first record if the reader started
+    /// mid-log.
     expected: Option<u64>,
-    /// What is wrong at `buffer[start]`, as long as it may turn out to be a repeated write.
+    /// Corruption at `buffer[start]` that more input may still reveal to be a torn and repeated
+    /// write.
     suspect: Option<Damage>,
     failed: Option<RecordError>,
 }
 
 impl RecordReader {
-    /// Reads a log from `offset`, which is a border of records (0, or an earlier [`Self::offset`]).
+    /// Creates a reader at `offset`, which must be a record boundary: 0, or an earlier
+    /// [`Self::offset`].
     pub fn starting_at(offset: u64) -> RecordReader {
         let expected = (offset == 0).then_some(0);
         RecordReader { buffer: Vec::new(), start: 0, offset, expected, suspect: None, failed: None }
     }
 
-    /// Takes in the bytes that follow. After an error they are dropped.
+    /// Appends the next bytes of the log. After an error, input is discarded.
     pub fn push(&mut self, bytes: &[u8]) {
         if self.failed.is_none() {
             self.buffer.drain(..self.start);
@@ -148,8 +151,8 @@ impl RecordReader {
         }
     }
 
-    /// The next record; `None` when more bytes are needed, be it to tell damage from a write that was
-    /// torn and repeated. An error is for good.
+    /// Returns the next record, or `None` if more bytes are needed to complete it or to distinguish
+    /// corruption from a torn and repeated write. Errors are permanent.
     #[expect(clippy::should_implement_trait, reason = "an iterator would end at None, this waits")]
     pub fn next(&mut self) -> Result<Option<Record>, RecordError> {
         if let Some(error) = &self.failed {
@@ -165,18 +168,20 @@ impl RecordReader {
         })
     }
 
-    /// Where the next record begins: a border at which another reader may start.
+    /// Returns the offset of the next record, a boundary at which another reader can start.
     pub fn offset(&self) -> u64 {
         self.offset
     }
 
-    /// Bytes that were pushed behind the last whole record: at the end of a log, its torn tail.
+    /// Returns the number of buffered bytes after the last complete record. At the end of a log,
+    /// this is its torn tail.
     pub fn pending(&self) -> usize {
         self.buffer.len() - self.start
     }
 
-    /// As [`Self::next`], when no more bytes will come: `None` is the end, at most a torn tail, and
-    /// what could only have been told from damage by more bytes is damage.
+    /// Like [`Self::next`], for use after the end of the input. `None` means the end of the log,
+    /// ignoring a torn tail. Suspected corruption that only more input could have resolved is
+    /// reported as an error.
     pub fn last(&mut self) -> Result<Option<Record>, RecordError> {
         let next = self.next()?;
         if next.is_some() {
@@ -185,7 +190,8 @@ impl RecordReader {
         if let Some(damage) = self.suspect {
             return Err(RecordError { offset: self.offset, damage });
         }
-        // A length that was torn may promise more bytes than ever come.
+        // A torn header may have a length that exceeds the remaining input, so look for the
+        // repeated record after it.
         let mended = self.expected.map(|expected| repair(&self.buffer[self.start..], expected));
         if let Some(Repaired::Behind(repeated)) = mended {
             self.skip(repeated);
@@ -229,7 +235,7 @@ impl RecordReader {
         }
     }
 
-    /// A record that lies in the next `length` bytes.
+    /// Builds the record that occupies the next `length` bytes, and advances past it.
     fn take(
         &mut self,
         header: &RecordHeader,
@@ -246,7 +252,8 @@ impl RecordReader {
     }
 }
 
-/// The header of the record at the front of `bytes`, if all of that record is there.
+/// Validates the record at the start of `bytes` and returns its header, or `None` if the record is
+/// incomplete.
 fn first(bytes: &[u8], expected: Option<u64>) -> Result<Option<RecordHeader>, Damage> {
     let known = bytes.len().min(MAGIC.len());
     if bytes[..known] != MAGIC[..known] {
@@ -269,7 +276,8 @@ fn first(bytes: &[u8], expected: Option<u64>) -> Result<Option<RecordHeader>, Da
 }
 
 impl Damage {
-    /// What a full disk may do to a log, see `repair`.
+    /// Returns whether a write that was torn by a full disk and then repeated could cause this
+    /// corruption. See `repair`.
     fn may_be_a_repeated_write(self) -> bool {
         match self {
             Damage::NoMagic | Damage::TooLong(_) | Damage::Checksum => true,
@@ -279,7 +287,7 @@ impl Damage {
     }
 }
 
-/// The header before a payload.
+/// The parsed header of a record.
 #[derive(Clone, Copy)]
 struct RecordHeader {
     bytes: [u8; HEADER],
@@ -288,7 +296,8 @@ struct RecordHeader {
 }
 
 impl RecordHeader {
-    /// `None` unless a whole one stands at the front, with a length that may be.
+    /// Parses the header at the start of `bytes`. Returns `None` if it is incomplete, or its magic
+    /// or length is invalid.
     fn of(bytes: &[u8]) -> Option<RecordHeader> {
         let bytes = *bytes.first_chunk::<HEADER>()?;
         let length = u32_at(&bytes, 8) as usize;
@@ -299,12 +308,12 @@ impl RecordHeader {
         })
     }
 
-    /// Bytes of the whole record.
+    /// Returns the length of the record, including the header.
     fn whole(&self) -> usize {
         HEADER + self.length
     }
 
-    /// Whether these pieces are its payload.
+    /// Returns whether the concatenated `payload` slices match the header's checksum.
     fn fits(&self, payload: &[&[u8]]) -> bool {
         checksum(&self.bytes[4..28], payload) == u32_at(&self.bytes, 28)
     }

@@ -18,31 +18,32 @@
 
 use super::{HEADER, MAGIC, PAYLOAD_MAX, RecordHeader};
 
-/// More than a guest writes at once, which is up to 32 KiB; twice that, for a write torn twice.
+/// Maximum length of duplicated data. A guest writes up to 32 KiB at once, and a write may be torn
+/// twice.
 pub const REPEATED_MAX: usize = 64 << 10;
-/// Behind so many bytes nothing is waited for.
+/// Number of buffered bytes after which a repair fails instead of waiting for more input.
 const WINDOW: usize = REPEATED_MAX + 2 * (HEADER + PAYLOAD_MAX);
-/// Bytes of which checksums are made, before it is given up: there is no end of places that only look
-/// like what is sought.
+/// Budget of bytes to checksum per repair attempt. A hostile guest can create any number of false
+/// candidates.
 const CHECKED_MAX: usize = 8 << 20;
 
 /// The result of a repair attempt.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Repaired {
-    /// The record lies whole behind so many bytes that are there twice.
+    /// The complete record follows this many bytes of duplicated data.
     Behind(usize),
-    /// The record has so many bytes too many, `at` this place.
+    /// The record contains `repeated` duplicated bytes, starting at offset `at`.
     Within {
         at: usize,
         repeated: usize,
     },
-    /// More bytes may show it.
+    /// More input is needed to decide.
     NotYet,
     Never,
 }
 
-/// Looks for record `expected`, which should begin at the front of `bytes` and does not lie there
-/// whole.
+/// Searches for the record with sequence number `expected`, which should begin at the start of
+/// `bytes` but is not intact there.
 pub fn repair(bytes: &[u8], expected: u64) -> Repaired {
     let mut budget = CHECKED_MAX;
     let found =
@@ -64,7 +65,8 @@ fn behind(bytes: &[u8], expected: u64, budget: &mut usize) -> Option<Repaired> {
         else {
             continue;
         };
-        // It may be about to come whole, or be torn itself: then another follows.
+        // Skip an incomplete candidate: either more input will complete it, or it is torn too and
+        // another copy follows.
         let Some(payload) = rest.get(HEADER..header.whole()) else { continue };
         spend(budget, header.whole())?;
         if header.fits(&[payload]) {
@@ -77,13 +79,13 @@ fn behind(bytes: &[u8], expected: u64, budget: &mut usize) -> Option<Repaired> {
 fn within(bytes: &[u8], expected: u64, budget: &mut usize) -> Option<Repaired> {
     let header = RecordHeader::of(bytes).filter(|header| header.sequence == expected)?;
     let whole = header.whole();
-    // The record that follows says how many bytes are too many.
+    // The position of the next record's header gives the number of duplicated bytes.
     let repeated = (1..=REPEATED_MAX).find(|repeated| {
         let next = bytes.get(whole + repeated..).and_then(RecordHeader::of);
         next.is_some_and(|next| next.sequence == expected.wrapping_add(1))
     })?;
-    // Where the write was torn, `repeated` bytes in a row are those that follow.
-    // All places of one such stretch come to the same.
+    // The tear is within a run of bytes that equal the bytes `repeated` positions later. Removing
+    // the duplicate anywhere in such a run gives the same payload, so try each run once.
     let (mut run, mut tried) = (0, false);
     for at in HEADER..=whole {
         if bytes[at - 1] != bytes[at - 1 + repeated] {

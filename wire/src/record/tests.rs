@@ -1,4 +1,4 @@
-//! Records survive their trip, and damage is told for what it is.
+//! Tests of log record round trips, corruption detection and torn-write repair.
 
 use super::*;
 use proptest::prelude::*;
@@ -136,10 +136,10 @@ proptest! {
         let mut found = Vec::new();
         let (mut at, mut torn_before) = (0, 0);
         for (length, torn, tear) in writes.iter().cycle() {
-            // The agent writes the end by itself.
+            // The guest agent writes the exit record in a separate write.
             let end = (at + length).min(if at < exit { exit } else { whole.len() });
             let torn = at + torn.index(end - at);
-            // See what `repair` does not do.
+            // Skip the cases that `repair` documents as unrepairable.
             let record = borders.iter().rposition(|border| *border <= torn).unwrap();
             let border = borders[record];
             let hopeless = border < at && torn < border + HEADER

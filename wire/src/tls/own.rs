@@ -1,5 +1,5 @@
-//! The certificate that a process shows. A renewed one replaces it while the process runs: open connections go
-//! on, and new handshakes use the new one.
+//! The certificate that a process presents. A renewed certificate replaces it at run time: open
+//! connections continue, and new handshakes use the new certificate.
 
 use super::{Material, Tls, TlsError, TlsFiles};
 use crate::pki::files;
@@ -10,7 +10,7 @@ use rustls::sign::CertifiedKey;
 use rustls_pki_types::CertificateDer;
 use std::sync::{Arc, PoisonError, RwLock};
 
-/// With when it expires, in milliseconds since 1970.
+/// The current certificate and key, with the expiry time in Unix milliseconds.
 #[derive(Debug)]
 pub(super) struct OwnCertificate(RwLock<(Arc<CertifiedKey>, u64)>);
 
@@ -29,12 +29,13 @@ impl OwnCertificate {
 }
 
 impl Tls {
-    /// The certificate that this process shows now.
+    /// Returns the certificate that this process currently presents.
     pub fn certificate(&self) -> CertificateDer<'static> {
         self.inner.material.own.get().0.cert[0].clone()
     }
 
-    /// Stores and uses a new certificate for the same key. One that would not load changes nothing.
+    /// Stores and starts using a new certificate for the same key. If the certificate is invalid,
+    /// nothing changes.
     pub fn replace_certificate(&self, own: &TlsFiles, pem: &str) -> Result<(), TlsError> {
         let mut trial = own.clone();
         trial.certificate.as_mut_os_string().push(".trial");

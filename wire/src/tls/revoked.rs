@@ -10,11 +10,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// By holder, as `role/id`: those issued up to this time, in milliseconds since 1970.
+/// Revocations, keyed by subject (`role/id`). Certificates issued at or before the value, in Unix
+/// milliseconds, are revoked.
 pub type Revoked = BTreeMap<String, u64>;
 
 pub(super) fn is_revoked(revoked: &Revoked, peer: &Peer) -> bool {
-    // Most cells have none, and then no text need be made.
+    // Most cells have no revocations, so skip formatting the key.
     !revoked.is_empty()
         && revoked
             .get(&format!("{}/{}", peer.identity.role, peer.identity.id))
@@ -33,20 +34,21 @@ impl RevocationCheck {
         is_revoked(&self.revoked.borrow(), &self.peer)
     }
 
-    /// Costs next to nothing while nobody is revoked.
+    /// Returns whether a revocation since the last check covers the peer. Very cheap if the
+    /// revocations have not changed.
     pub fn has_ended(&mut self) -> bool {
         self.revoked.has_changed().unwrap_or(false)
             && is_revoked(&self.revoked.borrow_and_update(), &self.peer)
     }
 
-    /// Resolves once the certificate is revoked. May be cancelled.
+    /// Resolves once the peer's certificate is revoked. Cancel-safe.
     pub async fn ended(&mut self) {
         while self.revoked.changed().await.is_ok() {
             if is_revoked(&self.revoked.borrow_and_update(), &self.peer) {
                 return;
             }
         }
-        // The sender of revocations is gone.
+        // The sender was dropped, so no revocation can arrive.
         std::future::pending().await
     }
 }

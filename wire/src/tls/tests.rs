@@ -1,4 +1,4 @@
-//! Mutual TLS over loopback, with peers that must be turned away.
+//! Tests of mutual TLS over loopback, including peers that must be rejected.
 
 use super::*;
 use crate::frame::FrameError;
@@ -39,8 +39,8 @@ fn hello() -> Hello {
 
 type Met = Result<(Link, Identity), LinkError>;
 
-/// Lets a client and a server meet; each side also exchanges Hello, for in TLS 1.3 a client learns
-/// only then that the server turned it away.
+/// Connects a client to a server and exchanges Hellos. The exchange is needed because a TLS 1.3
+/// client learns of a rejected certificate only after the handshake.
 async fn meet(client: &Tls, expect: Role, server: &Tls, allow: &[Role]) -> (Met, Met) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -94,7 +94,7 @@ fn a_certificate_is_to_be_renewed_in_its_last_month() {
     let mut pki = pki("cell-1");
     pki.authority = pki.authority.issuing_for(40);
     let node = pki.tls(Role::Node, "n1");
-    // It ends at a whole second.
+    // The expiry time is truncated to whole seconds.
     assert_eq!((node.expires_at_ms() + 1000 - node.issued_at_ms()) / DAY, 40);
     let before = |days: u64| node.days_to_renew(node.expires_at_ms() - days * DAY);
     assert_eq!([before(30), before(29), before(0)], [None, Some(29), Some(0)]);
@@ -131,14 +131,14 @@ async fn a_client_of_another_role_is_refused() {
     assert!(dialled.is_err());
 }
 
-/// The authority's subject is the same here, so only the identity tells the cells apart.
+/// The CA is the same, so only the cell in the identity distinguishes the peers.
 #[tokio::test]
 async fn a_peer_of_another_cell_is_refused_even_under_our_authority() {
     let pki = pki("cell-1");
     let scheduler = pki.tls(Role::Scheduler, "1");
     let mut foreign = Material::load(&pki.files(Role::Node, "n1")).unwrap();
     foreign.identity.cell = "cell-2".into();
-    // A verifier of cell-2 that meets a certificate of cell-1.
+    // A verifier for cell-2 checks a certificate from cell-1.
     let verifier = foreign.verifier(&Role::ALL, ClientVerifier::Certified);
     let own = &scheduler.certificate();
     assert!(verifier.admit(own).is_err());
@@ -162,7 +162,8 @@ async fn a_client_without_a_certificate_is_refused() {
     let dial = async {
         let tcp = TcpStream::connect(address).await.unwrap();
         let name = ServerName::IpAddress(address.ip().into());
-        // Also shows that programs which check the address can verify our certificates.
+        // This also shows that standard clients, which verify the IP address, accept berth's
+        // certificates.
         tokio_rustls::TlsConnector::from(Arc::new(config)).connect(name, tcp).await.unwrap()
     };
     let answer = async {

@@ -18,14 +18,14 @@ use std::path::Path;
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// The authorities that a client trusts.
+/// The CAs that a client trusts.
 #[derive(Clone, Debug)]
 pub struct Trust {
     config: Arc<ClientConfig>,
 }
 
 impl Trust {
-    /// Reads `ca.pem` of a cell.
+    /// Loads a cell's `ca.pem`.
     pub fn load(ca: &Path) -> Result<Self, TlsError> {
         Self::of(read_certificates(ca)?, ca)
     }
@@ -53,7 +53,8 @@ impl Trust {
         Ok(Self { config: Arc::new(config) })
     }
 
-    /// `from` is named where they cannot serve.
+    /// Builds a client configuration that trusts `certificates`. `from` names their source in
+    /// errors.
     fn of(certificates: Vec<CertificateDer<'static>>, from: &Path) -> Result<Self, TlsError> {
         let refused = |source| TlsError::Refused { path: from.to_owned(), source };
         let first =
@@ -94,7 +95,7 @@ impl Trust {
     }
 }
 
-/// SHA-256 of an authority's certificate.
+/// SHA-256 digest of a CA certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pin(pub [u8; 32]);
 

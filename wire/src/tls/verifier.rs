@@ -1,4 +1,4 @@
-//! Verifies a peer's certificate against the cell's CA, and its identity against the expected one.
+//! Verifies a peer's certificate against the cell's CA, and checks the peer's cell and role.
 
 use super::revoked::{Revoked, is_revoked};
 use crate::identity::{Peer, Role};
@@ -12,7 +12,8 @@ use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// Verifies the chain against our authority as usual, then cell and role instead of a DNS name.
+/// Verifies the certificate chain against the cell's CA, then checks the cell and role instead of a
+/// DNS name.
 #[derive(Debug)]
 pub struct PeerVerifier {
     pub cell: String,
@@ -24,12 +25,12 @@ pub struct PeerVerifier {
     pub revoked: watch::Receiver<Arc<Revoked>>,
 }
 
-/// Verifies the certificates of a server's clients.
+/// Selects whether a server requires a client certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClientVerifier {
-    /// Those alone that show a certificate.
+    /// Clients must present a certificate.
     Certified,
-    /// Those without one, too.
+    /// Clients may connect without a certificate.
     Any,
 }
 

@@ -8,9 +8,9 @@
 use crate::lease::FRESH;
 use berth_node_base::clock::Millis;
 
-/// Renewals in a row without a lock.
+/// Number of consecutive renewals without a lock after which locks are declared broken.
 const UNLOCKED_MAX: u32 = 3;
-/// Counters that are further apart are of two keepers.
+/// A larger jump in the lease counter means that a new keeper process wrote it.
 const RENEWALS_MAX: u64 = 1000;
 
 /// One observation: the lease was read, then the lock was tested.
@@ -28,7 +28,7 @@ pub(super) struct LockSample {
 pub(super) enum LockVerdict {
     Hold,
     Broken,
-    /// From its last renewal until the lock was free.
+    /// The datastore retained a lost host's lock for this long after the host's last renewal.
     Retained {
         seconds: u32,
     },
@@ -38,16 +38,17 @@ pub(super) enum LockVerdict {
 #[derive(Clone, Debug, Default)]
 pub(super) struct LockCheck {
     last: Option<LockSample>,
-    /// When its lease was last seen to change.
+    /// Time at which the host's lease was last seen to change.
     renewed: Option<Millis>,
     unlocked: u32,
-    /// When the lock went, if it did since that renewal.
+    /// Time at which the lock was seen released, if that happened after the last renewal.
     freed: Option<Millis>,
 }
 
 impl LockCheck {
     pub fn take(&mut self, sample: LockSample) -> Option<LockVerdict> {
-        // Nobody knows what happened while this host did not look.
+        // Discard the previous sample after a gap longer than the lease, because anything may have
+        // happened in between.
         let last =
             self.last.filter(|last| sample.ended.saturating_sub(last.began) <= last.lease_ms);
         let renewals = last.map(|last| sample.counter.wrapping_sub(last.counter));
@@ -63,7 +64,8 @@ impl LockCheck {
             self.freed = Some(sample.ended);
         }
         if renewals != Some(0) {
-            // The test before lies between two renewals; this one may come after the host's end.
+            // Judge by the previous lock test, which ran between two renewals. The current test may
+            // have run after the host died.
             self.unlocked = if last.is_locked { 0 } else { self.unlocked.saturating_add(1) };
             let broken = (self.unlocked >= UNLOCKED_MAX).then_some(LockVerdict::Broken);
             return broken.or(last.is_locked.then_some(LockVerdict::Hold));
@@ -74,7 +76,7 @@ impl LockCheck {
         Some(LockVerdict::Retained { seconds: u32::try_from(seconds).unwrap_or(u32::MAX) })
     }
 
-    /// Whether it has renewed of late.
+    /// Returns whether the host has renewed its lease recently.
     pub fn lives(&self) -> bool {
         let both = self.last.zip(self.renewed);
         both.is_some_and(|(last, renewed)| last.began.saturating_sub(renewed) <= FRESH)
@@ -85,8 +87,9 @@ impl LockCheck {
 mod tests {
     use super::*;
 
-    /// A sign a second, with leases of four: `R` and `r` renewed, `S` and `s` the same, `n` of a new keeper, `.` not
-    /// looked at; capitals are locked. Answers the verdicts but `Hold`.
+    /// Feeds one sample per character and second, with a 4 s lease: `r` renewed, `s` not renewed,
+    /// `n` renewed by a new keeper, `.` no sample. Upper case means locked. Returns all verdicts
+    /// except `Hold`.
     fn check(seen: &str) -> Vec<LockVerdict> {
         let (mut trial, mut counter, mut verdicts) = (LockCheck::default(), 0, Vec::new());
         for (second, sign) in (0..).zip(seen.chars()).filter(|(_, sign)| *sign != '.') {

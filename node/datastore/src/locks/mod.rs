@@ -36,30 +36,31 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 const PERIOD: Duration = Duration::from_secs(1);
-/// Hosts that are looked at in one round, where none of them lives.
+/// Maximum number of hosts tested in one round, if none of them is alive.
 const HOSTS_MAX: usize = 8;
-/// Between two looks at which hosts there are, in milliseconds.
+/// Interval between listings of the hosts that have a lock file, in milliseconds.
 const LISTING_MS: u64 = 10_000;
 const RETENTION: &str = "lock-retention";
 
 /// Probe results, by datastore name.
 pub type LockProbeResults = BTreeMap<String, Locks>;
 
-/// The lock of a keeper on one datastore.
+/// The keeper's lock on its own host's lock file on a datastore.
 #[derive(Debug, Default)]
 pub struct OwnLock(Option<File>);
 
 struct Prober {
     options: DatastoreOptions,
     host: HostId,
-    /// The next few by id, and when they were listed.
+    /// The hosts that follow this host in id order, and the time at which they were listed.
     others: (Vec<HostId>, u64),
     trials: BTreeMap<HostId, LockCheck>,
     found: Locks,
     metrics: FencingMetrics,
 }
 
-/// The threads end with the last receiver.
+/// Starts a lock probe thread for each datastore. The threads exit when the last receiver is
+/// dropped.
 pub fn probe(
     datastores: &[DatastoreOptions],
     host: HostId,
@@ -90,12 +91,14 @@ pub fn lock_byte(file: &File, byte: u16) -> io::Result<()> {
 }
 
 impl OwnLock {
-    /// Takes it, or again: a file server may have dropped it, and the name may be another file's by now.
+    /// Acquires or reacquires the lock. An NFS server may have dropped the lock, or the path may
+    /// refer to a new file.
     pub fn hold(&mut self, datastore: &Datastore, host: HostId) -> io::Result<()> {
         let path = lock_path(datastore, host);
         let identity = |file: io::Result<fs::Metadata>| file.ok().map(|it| (it.dev(), it.ino()));
         let named = match fs::metadata(&path) {
-            // While the datastore is away it is kept, or others would take that for its retention.
+            // Keep the lock while the datastore is unreachable. Other hosts would mistake its
+            // release for the end of the datastore's lock retention.
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             named => identity(named),
         };
@@ -119,7 +122,7 @@ impl Prober {
     fn round(&mut self, clock: impl Fn() -> u64) {
         let tested = Datastore::find(&self.options).map_err(io::Error::other);
         if let Err(error) = tested.and_then(|datastore| self.test(&datastore, clock)) {
-            // The registrar says what is wrong with a datastore.
+            // Log at debug level only, because the registrar reports datastore errors.
             tracing::debug!(datastore = self.options.name, %error, "cannot test file locks");
             self.trials.clear();
         }
@@ -194,7 +197,7 @@ fn retention(datastore: &Datastore) -> Option<u32> {
     str::from_utf8(&text).ok()?.trim().parse().ok()
 }
 
-/// Hosts with a lock file, from the one after `own` on and round again.
+/// Lists the hosts that have a lock file, in id order, starting after `own` and wrapping around.
 fn following(datastore: &Datastore, own: HostId) -> io::Result<Vec<HostId>> {
     let mut hosts: Vec<HostId> = Vec::new();
     for entry in fs::read_dir(leases(datastore))? {
@@ -211,7 +214,7 @@ fn is_locked(path: &Path) -> io::Result<bool> {
     let tested = File::open(path).and_then(|file| ask(&file, libc::F_OFD_GETLK, libc::F_WRLCK, 0));
     match tested {
         Ok(found) => Ok(found != libc::F_UNLCK),
-        // A file system without locks keeps nobody out.
+        // On a file system without lock support, the file counts as unlocked.
         Err(error) if matches!(error.raw_os_error(), Some(libc::ENOLCK | libc::EOPNOTSUPP)) => {
             Ok(false)
         }
@@ -219,11 +222,12 @@ fn is_locked(path: &Path) -> io::Result<bool> {
     }
 }
 
-/// Answers the kind of lock that the kernel leaves in the request.
+/// Runs an `fcntl` lock command on one byte. Returns the `l_type` that the kernel leaves in the
+/// `flock` struct.
 fn ask(file: &File, command: i32, kind: i32, byte: u16) -> io::Result<i32> {
     let mut lock = libc::flock {
         l_type: i16::try_from(kind).map_err(io::Error::other)?,
-        // From the beginning of the file.
+        // `SEEK_SET`.
         l_whence: 0,
         l_start: byte.into(),
         l_len: 1,
@@ -266,7 +270,8 @@ mod tests {
         lock.hold(&datastore, host).unwrap();
         assert_eq!(check(3, true), (Some(true), None));
         assert_eq!(check(19, false), (Some(true), None));
-        // As a file server would; a process that another test starts may have the file for a moment.
+        // Unlock explicitly, as an NFS server would. Closing is not enough, because a process
+        // forked by another test may briefly share the descriptor.
         ask(lock.0.as_ref().unwrap(), libc::F_OFD_SETLK, libc::F_UNLCK, 0).unwrap();
         assert_eq!(check(1, false), (Some(true), Some(20)));
         assert_eq!(check(6, true), (Some(false), Some(20)));

@@ -92,13 +92,15 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
 
-/// How a node that was started again waits for a monitor that may be busy with its predecessor's end.
+/// Timeout for reconnecting to a VM's monitor after a node restart. The monitor may still be
+/// handling the previous node process's disconnect.
 const MONITOR_LIMIT: Duration = Duration::from_secs(10);
 
-/// In the state directory: the CPU model of the last launch. The cluster's model may be below the host's level.
+/// File in the state directory that stores the CPU model of the last launch. The cluster's model
+/// may be below the host's CPU level.
 const CPU_MODEL_FILE: &str = "cpu-model";
 
-/// This host's QEMU, and what was found out about it.
+/// This host's QEMU installation and its detected capabilities.
 #[derive(Debug)]
 pub struct Qemu {
     options: QemuOptions,
@@ -113,9 +115,10 @@ pub struct Qemu {
 }
 
 impl Qemu {
-    /// Asks QEMU what it is, and finds out how guests are executed.
+    /// Detects QEMU's version and machine types, and selects the accelerator.
     pub async fn open(mut options: QemuOptions) -> Result<Arc<Qemu>, LaunchError> {
-        // `berth assets` points a link at new assets; kernel and initramfs must stay a pair until the next node.
+        // Resolve the symlink that `berth assets` repoints, so that the kernel and initramfs stay a
+        // matching pair until the node restarts.
         options.assets = options.assets.canonicalize().unwrap_or(options.assets);
         if options.taps {
             nic_socket::try_tap()?;
@@ -173,7 +176,7 @@ impl Qemu {
             Clones::open(&options, machine.clone(), &version, jail.clone(), clones).await?;
         Ok(Arc::new(Qemu { options, version, machine, cpu, machine_types, boots, jail, clones }))
     }
-    /// Waits until nothing more is to be made ahead; for tests and tools.
+    /// Waits until the templates and the warm pool are fully prepared. For tests and tools.
     pub async fn stocked(&self) {
         self.clones.stocked().await;
     }
@@ -242,7 +245,7 @@ impl Qemu {
         .map_err(|error| not_bound(in_use(error, &plan.delta), &plan.numa))?;
         let growing = match beginning {
             BootSource::Boot => plan.volumes.as_slice(),
-            // They are not its own yet.
+            // Do not grow the volumes of an incoming VM, because the source still owns them.
             BootSource::Arrival { .. } => &[],
         };
         if let Err(error) = fit(&vm, binding.as_ref(), plan, growing).await {
@@ -306,7 +309,7 @@ impl Hypervisor for Qemu {
     }
 
     async fn boot_slot(&self) -> BootSlot {
-        // Never closed; and without a turn a boot is only slower.
+        // The semaphore is never closed, and booting without a permit would only be slower.
         BootSlot(self.boots.clone().acquire_owned().await.ok())
     }
 
@@ -318,7 +321,8 @@ impl Hypervisor for Qemu {
         let vm = self.begin(&self.machine, plan, BootSource::Boot).await?;
         let file = self.options.state_directory.join(CPU_MODEL_FILE);
         if std::fs::read_to_string(&file).ok().as_ref() != Some(&plan.cpu_model) {
-            // Without it, the next node may prepare a template that nobody uses.
+            // Best effort: without this file, a restarted node may only prepare a template that is
+            // never used.
             let _ = std::fs::write(file, &plan.cpu_model);
         }
         Ok(Arc::new(vm))
@@ -326,7 +330,8 @@ impl Hypervisor for Qemu {
 
     fn compatibility(&self) -> String {
         let MachineConfig { machine_type, accelerator, clones_give_back, .. } = &self.machine;
-        // A tap offers its guest more.
+        // A tap offers the guest more NIC features than the switch's socket, so the drivers are
+        // incompatible.
         let driver = if self.options.taps { "kernel" } else { "switch" };
         let balloon = if *clones_give_back { ".balloon" } else { "" };
         format!("qemu.{machine_type}.{accelerator:?}.{driver}{balloon}").to_lowercase()
@@ -382,7 +387,8 @@ impl Hypervisor for Qemu {
         };
         let monitor = match connected {
             Ok(monitor) => Some(monitor),
-            // Frozen, perhaps: it holds the disk all the same, and can still be killed.
+            // The process may be frozen. Adopt it anyway: it still holds its disks and can be
+            // killed.
             Err(error) => {
                 let pid = process.pid();
                 tracing::warn!(pid, %error,
@@ -390,7 +396,7 @@ impl Hypervisor for Qemu {
                 None
             }
         };
-        // Whether one that came from another host may go on is not known here.
+        // Leave an incoming VM paused: whether its migration was committed is not known here.
         if let Some(monitor) = monitor.as_ref().filter(|_| !migration::is_awaiting(run_directory)) {
             resume_guest(monitor).await;
         }
@@ -416,8 +422,8 @@ impl Hypervisor for Qemu {
     }
 }
 
-/// A translated boot keeps one processor busy from end to end; more at once only make each later, and
-/// the last one miss its deadline. With the hardware's help it mostly waits.
+/// Returns the maximum number of concurrent boots. A TCG boot saturates one CPU, so more boots than
+/// CPUs would only delay each other and miss deadlines. A KVM boot mostly waits.
 fn boots_at_once(accelerator: Accelerator) -> usize {
     let processors = std::thread::available_parallelism().map_or(2, std::num::NonZero::get).max(2);
     match accelerator {
@@ -426,7 +432,8 @@ fn boots_at_once(accelerator: Accelerator) -> usize {
     }
 }
 
-/// The faster form of a kernel, if it can be had.
+/// Returns the decompressed kernel image, which boots faster, or `vmlinuz` if it cannot be
+/// unpacked.
 async fn unpacked(options: &QemuOptions, vmlinuz: PathBuf) -> PathBuf {
     let (source, state_directory) = (vmlinuz.clone(), options.state_directory.clone());
     let made =
@@ -445,7 +452,7 @@ fn asset(assets: &Path, what: &'static str, name: &str) -> Result<PathBuf, Launc
     if path.is_file() { Ok(path) } else { Err(LaunchError::AssetMissing { what, path }) }
 }
 
-/// Such as `7.2.22`.
+/// Returns QEMU's version, such as `7.2.22`.
 pub async fn version(program: &Path) -> Result<String, LaunchError> {
     let said = program::output(program, "qemu-system-x86", ["--version"]).await?;
     let said = String::from_utf8_lossy(&said);
@@ -454,13 +461,13 @@ pub async fn version(program: &Path) -> Result<String, LaunchError> {
     Ok(version.to_owned())
 }
 
-/// The CPU model of the last guest that a node with this state directory launched.
+/// Returns the CPU model of the last guest that a node with this state directory launched.
 pub fn last_cpu_model(state_directory: &Path) -> Option<String> {
     let model = std::fs::read_to_string(state_directory.join(CPU_MODEL_FILE));
     model.ok().filter(|model| !model.is_empty())
 }
 
-/// The versioned type that a bare `q35` stands for, and all versioned q35 types.
+/// Returns the versioned machine type that `q35` is an alias of, and all versioned q35 types.
 async fn q35_types(program: &Path) -> Result<(String, Vec<String>), LaunchError> {
     let said = program::output(program, "qemu-system-x86", ["-machine", "help"]).await?;
     let said = String::from_utf8_lossy(&said);

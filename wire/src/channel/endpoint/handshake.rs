@@ -5,8 +5,8 @@ use crate::channel::error::ChannelError;
 use crate::channel::frame::{self, FILLER, Hello, HelloReply};
 
 impl Endpoint {
-    /// Host only: the pipe is new (or to be trusted anew); say hello. `nonce` must be random and
-    /// fresh, the caller draws it.
+    /// Starts a handshake by sending a Hello, after the pipe was reconnected or lost sync. Host
+    /// only. The caller must supply a fresh random `nonce`.
     pub fn reconnected(&mut self, nonce: u64) {
         assert!(self.side == Side::Host, "only the host says hello");
         if matches!(self.step, SyncState::Ended(_)) {
@@ -28,7 +28,8 @@ impl Endpoint {
         frame::write_hello(&hello, &mut self.outbox);
     }
 
-    /// Guest: a host is there, perhaps again, perhaps another.
+    /// Handles a Hello on the guest. The sender is either the known host endpoint reconnecting or a
+    /// new incarnation.
     pub(super) fn greet(&mut self, hello: &Hello) -> Result<(), ChannelError> {
         self.forget_outgoing();
         self.lost_due = false;
@@ -40,7 +41,8 @@ impl Endpoint {
             self.taken = 0;
             self.assembling = Vec::new();
             self.assembling_cost = 0;
-            // The new host does not know what the old one said, and would be surprised by it.
+            // Drop the old host's undelivered messages: the new host would not expect responses to
+            // them.
             self.inbox.clear();
             self.inbox_cost = 0;
             self.cursor = self.base;
@@ -61,13 +63,14 @@ impl Endpoint {
         };
         frame::write_hello_reply(&reply, &mut self.outbox);
         self.agreed = self.agree(hello.protocol_min, hello.protocol_max);
-        // Without a common protocol the reply says so, and this end waits for a host that has one.
+        // Without a common protocol version, stay out of sync and wait for a compatible host. The
+        // reply carries the guest's supported range.
         self.step = if self.agreed.is_some() { SyncState::In } else { SyncState::Out };
         self.ack_due = true;
         Ok(())
     }
 
-    /// Host: the guest answered.
+    /// Handles the guest's HelloReply on the host.
     pub(super) fn on_hello_reply(&mut self, reply: &HelloReply) -> Result<(), ChannelError> {
         let (min, max) = (reply.protocol_min, reply.protocol_max);
         let agreed = self.agree(min, max).ok_or(ChannelError::Protocol { min, max })?;

@@ -17,18 +17,19 @@ use super::{
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 
-/// How much is encoded ahead of the pipe.
+/// Number of bytes to encode in advance of writing them to the pipe.
 const OUTBOX: usize = 128 << 10;
 
 /// Whether the endpoint is in sync with its peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SyncState {
-    /// The host never connected, or damage was found; on a guest: waits for a Hello.
+    /// Out of sync: the host has not connected yet, or the stream was corrupt. A guest waits for a
+    /// Hello.
     Out,
-    /// The host said Hello and waits for the reply with this nonce.
+    /// The host has sent a Hello and waits for the reply with this nonce.
     Greeting(u64),
     In,
-    /// No common protocol, or a guest that forgot: for good.
+    /// Permanently failed: there is no common protocol version, or the guest lost its state.
     Ended(ChannelError),
 }
 
@@ -48,7 +49,7 @@ struct Chunk {
 struct Message {
     payload: Vec<u8>,
     cost: usize,
-    /// The sequence number after its last chunk.
+    /// The sequence number that follows the message's last chunk.
     end: u64,
 }
 
@@ -59,9 +60,9 @@ pub struct Endpoint {
     protocols: RangeInclusive<u16>,
     agreed: Option<u16>,
     step: SyncState,
-    /// Host: own; guest: of the host that it talks to.
+    /// Identifies the host endpoint: this endpoint on a host, the current peer on a guest.
     incarnation: Option<u64>,
-    /// Rises each time a guest hears a host endpoint that it did not know.
+    /// On a guest, incremented for each Hello from a new host incarnation.
     hosts_met: u64,
     decoder: Decoder,
 
@@ -73,7 +74,7 @@ pub struct Endpoint {
     inbox: VecDeque<Message>,
     inbox_cost: usize,
 
-    /// Sent or to be sent, and not yet taken by the peer.
+    /// Chunks that the peer has not acknowledged, whether or not they have been sent.
     queue: VecDeque<Chunk>,
     queue_cost: usize,
     /// Sequence number of the front of `queue`.
@@ -86,12 +87,12 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
-    /// The node's end. It is silent until [`Self::reconnected`].
+    /// Creates the node's end of a channel. It sends nothing until [`Self::reconnected`] is called.
     pub fn host(protocols: RangeInclusive<u16>) -> Endpoint {
         Endpoint::new(Side::Host, protocols)
     }
 
-    /// The agent's end. It is silent until a host says hello.
+    /// Creates the guest agent's end of a channel. It sends nothing until it receives a Hello.
     pub fn guest(protocols: RangeInclusive<u16>) -> Endpoint {
         Endpoint::new(Side::Guest, protocols)
     }
@@ -122,34 +123,34 @@ impl Endpoint {
         }
     }
 
-    /// The protocol that both speak, once they have met.
+    /// Returns the negotiated protocol version, or `None` before the first handshake.
     pub fn protocol(&self) -> Option<u16> {
         self.agreed
     }
 
-    /// Whether messages flow now, as far as this end knows.
+    /// Returns whether this end considers the channel in sync, so that messages can flow.
     pub fn in_step(&self) -> bool {
         self.step == SyncState::In
     }
 
-    /// Guest: how many host endpoints it has met. Each new one knows nothing of what was said
-    /// before.
+    /// On a guest, returns the number of distinct host endpoints that have connected. A new host
+    /// endpoint knows nothing of earlier messages.
     pub fn hosts_met(&self) -> u64 {
         self.hosts_met
     }
 
-    /// Whether the peer has taken everything that was sent.
+    /// Returns whether the peer has acknowledged every message.
     pub fn all_taken(&self) -> bool {
         self.queue.is_empty()
     }
 
-    /// Queues a message. It is sent when in step, and again after a cut, until the peer has taken
-    /// it.
+    /// Queues a message. The message is sent once the channel is in sync, and resent after a
+    /// disconnect until the peer acknowledges it.
     pub fn send(&mut self, payload: &[u8]) -> Result<(), Full> {
         self.send_whole(payload.to_vec())
     }
 
-    /// As [`Self::send`], without a copy of what fits one frame.
+    /// Like [`Self::send`], but takes ownership to avoid copying a payload that fits in one frame.
     pub fn send_whole(&mut self, payload: Vec<u8>) -> Result<(), Full> {
         let (limit, window) = match self.side {
             Side::Host => (TO_GUEST_MESSAGE_MAX, TO_GUEST_WINDOW),
@@ -176,7 +177,8 @@ impl Endpoint {
         Ok(())
     }
 
-    /// How long a message may be that is taken now; a long one takes a little more than its length.
+    /// Returns the longest message that currently fits in the send window. A message that spans
+    /// several frames needs slightly more than its length.
     pub fn room(&self) -> usize {
         let window = match self.side {
             Side::Host => TO_GUEST_WINDOW,
@@ -185,7 +187,7 @@ impl Endpoint {
         window.saturating_sub(self.queue_cost).saturating_sub(cost(0))
     }
 
-    /// The next message of the peer. Taking it acknowledges it.
+    /// Returns the next message from the peer, and acknowledges it.
     pub fn pop(&mut self) -> Option<Vec<u8>> {
         let message = self.inbox.pop_front()?;
         self.inbox_cost -= message.cost;
@@ -194,7 +196,7 @@ impl Endpoint {
         Some(message.payload)
     }
 
-    /// Bytes to write to the pipe now; empty when there is nothing to say.
+    /// Returns the bytes to write to the pipe. Empty if there is nothing to send.
     pub fn outgoing(&mut self) -> &[u8] {
         if self.outbox_start == self.outbox.len() {
             self.outbox.clear();
@@ -204,13 +206,13 @@ impl Endpoint {
         &self.outbox[self.outbox_start..]
     }
 
-    /// The first `count` bytes of [`Self::outgoing`] went into the pipe.
+    /// Records that the first `count` bytes of [`Self::outgoing`] were written to the pipe.
     pub fn written(&mut self, count: usize) {
         assert!(count <= self.outbox.len() - self.outbox_start, "wrote more than was outgoing");
         self.outbox_start += count;
     }
 
-    /// Takes in bytes of the pipe, as they came.
+    /// Processes bytes read from the pipe, in chunks of any size.
     pub fn receive(&mut self, bytes: &[u8]) -> Result<(), ChannelError> {
         if let SyncState::Ended(error) = self.step {
             return Err(error);
@@ -222,7 +224,7 @@ impl Endpoint {
                 (SyncState::In, _) => Mode::InStep,
                 (SyncState::Out, Side::Guest) => Mode::SeekHello,
                 (SyncState::Greeting(nonce), _) => Mode::SeekReply(nonce),
-                // Nothing that comes before the next hello means anything.
+                // An out-of-sync host discards all input until it sends the next Hello.
                 (SyncState::Out, Side::Host) => {
                     self.decoder.clear();
                     return outcome;
@@ -255,7 +257,7 @@ impl Endpoint {
             (Frame::Hello(hello), Side::Guest) => self.greet(&hello),
             (Frame::HelloReply(reply), Side::Host) => match self.step {
                 SyncState::Greeting(_) => self.on_hello_reply(&reply),
-                // A reply to a hello that a later one overtook.
+                // Ignore a reply to a Hello that a later Hello has superseded.
                 SyncState::In | SyncState::Out | SyncState::Ended(_) => Ok(()),
             },
             (Frame::Data { sequence, taken, last, payload }, _) => {
@@ -270,7 +272,8 @@ impl Endpoint {
         }
     }
 
-    /// The peer has taken everything below `taken`.
+    /// Drops the queued chunks with sequence numbers below `taken`, which the peer has
+    /// acknowledged.
     fn release(&mut self, taken: u64) -> Result<(), ChannelError> {
         if taken > self.cursor {
             return Err(ChannelError::OutOfStep);
@@ -361,7 +364,7 @@ impl Endpoint {
 
 #[cfg(test)]
 impl Endpoint {
-    /// Bytes of payload and buffers that this end keeps.
+    /// Returns the number of bytes that this endpoint holds in payloads and buffers.
     pub(super) fn held(&self) -> usize {
         self.inbox_cost
             + self.assembling_cost

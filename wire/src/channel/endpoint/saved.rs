@@ -1,14 +1,15 @@
-//! An endpoint that is written down and goes on in another process. To its peer that is a pipe that was cut.
+//! Saves an endpoint and restores it in another process. The peer sees only a disconnect.
 //!
 //! ```text
-//! length of the head u32 | head | payloads of the chunks that the peer has not taken
+//! header length u32 | header | payloads of the unacknowledged chunks
 //! ```
 
 use super::{Chunk, Endpoint, cost};
 use crate::codec;
 use serde::{Deserialize, Serialize};
 
-/// No channel counts so far, and from here on none counts to the end of its numbers.
+/// Upper limit for the counters of a restored endpoint. No real channel gets this far, and the
+/// remaining headroom rules out overflow.
 const COUNT_MAX: u64 = u64::MAX / 2;
 
 /// The header of a saved endpoint.
@@ -19,13 +20,13 @@ struct SavedHeader {
     hosts_met: u64,
     taken: u64,
     base: u64,
-    /// The length of each, and whether it ends its message.
+    /// For each unacknowledged chunk, its length and whether it is the last chunk of its message.
     chunks: Vec<(usize, bool)>,
 }
 
 impl Endpoint {
-    /// `None` until the two have met. If the copy goes on, this one must not have taken another message, and its peer
-    /// must not have heard more of it.
+    /// Serializes the endpoint. Returns `None` before the first handshake. The saved state is valid
+    /// only if the original endpoint afterwards pops no message and sends nothing more to its peer.
     pub fn save(&self) -> Option<Vec<u8>> {
         let head = codec::encode(&SavedHeader {
             incarnation: self.incarnation?,
@@ -41,7 +42,8 @@ impl Endpoint {
         Some(saved)
     }
 
-    /// Of a new endpoint, makes the one of its side that was saved. `None` if these bytes are none.
+    /// Restores saved state into a new endpoint of the same side. Returns `None` if `saved` is
+    /// malformed.
     pub fn restore(mut self, saved: &[u8]) -> Option<Endpoint> {
         let (length, rest) = saved.split_first_chunk()?;
         let (head, mut rest) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
@@ -57,7 +59,7 @@ impl Endpoint {
             self.queue.push_back(Chunk { payload: payload.to_vec(), last });
         }
         (self.incarnation, self.agreed) = (Some(incarnation), Some(agreed));
-        // What had come and was not taken comes again.
+        // The peer resends the messages that had arrived but were not yet popped.
         (self.hosts_met, self.expected, self.taken) = (hosts_met, taken, taken);
         (self.base, self.cursor) = (base, base + self.queue.len() as u64);
         Some(self)

@@ -1,4 +1,5 @@
-//! Any messages over pipes that are cut anywhere, and bytes that no peer says.
+//! Property tests of the channel: random messages over pipes that are cut at any byte, and
+//! malformed input.
 
 use super::*;
 use proptest::prelude::*;
@@ -23,7 +24,7 @@ fn op() -> impl Strategy<Value = Op> {
     ]
 }
 
-/// A message that says which it is, so that order and identity show.
+/// Builds a payload that starts with `number`, so that reordering and duplicates are detectable.
 fn message(number: usize, length: usize) -> Vec<u8> {
     let mut payload = number.to_le_bytes().to_vec();
     payload.extend((0..length).map(|i| (i * 31 + number * 7) as u8));
@@ -101,7 +102,8 @@ proptest! {
         wire.host = Endpoint::host(1..=1);
         wire.reconnect();
         finish(&mut wire, &mut Vec::new(), &mut got);
-        // A repeat may go back to what no host had acknowledged, but never leaves a hole.
+        // Redelivery may restart at the oldest unacknowledged message, but must never skip a
+        // message.
         let mut next = 0;
         for payload in got {
             let at = sent.iter().position(|one| *one == payload);
@@ -132,7 +134,7 @@ proptest! {
 
 const NONCE: u64 = 99;
 
-/// Bytes that are nearly, or quite, what a peer would say.
+/// Generates valid frames, corrupted or truncated frames, and random bytes.
 fn piece() -> impl Strategy<Value = Vec<u8>> {
     let number = || prop_oneof![0..4u64, any::<u64>()];
     let frames = prop_oneof![
