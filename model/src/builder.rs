@@ -1,6 +1,6 @@
 //! An endpoint's builder: a container VM with a Docker Engine that runs the endpoint's builds.
 //!
-//! Its settings are labels of the endpoint.
+//! The builder's settings are stored as labels of the endpoint.
 
 use crate::container::ContainerVm;
 use crate::endpoint::Endpoint;
@@ -8,7 +8,7 @@ use crate::units::{Bytes, MilliCpus};
 
 /// The name of the builder's container VM.
 pub const BUILDER_NAME: &str = "berth-builder";
-/// The label that tells it from a client's container of that name.
+/// The label that distinguishes the builder from a client's container with the same name.
 pub const BUILDER_LABEL: &str = "berth.builder";
 /// The name of the volume with the builder's images and cache.
 pub const CACHE_VOLUME: &str = "berth-build-cache";
@@ -16,12 +16,12 @@ pub const CACHE_VOLUME: &str = "berth-build-cache";
 pub const IMAGE_LABEL: &str = "berth.builder.image";
 pub const CPU_LABEL: &str = "berth.builder.cpu-millis";
 pub const MEMORY_LABEL: &str = "berth.builder.memory-bytes";
-/// Docker Engine does not start with less.
+/// The minimum memory with which Docker Engine starts.
 pub const MEMORY_MIN: u64 = 256 << 20;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BuilderSettings {
-    /// An image that has `dockerd` and `sh`.
+    /// An image that contains `dockerd` and `sh`.
     pub image: String,
     pub cpu: MilliCpus,
     pub memory: Bytes,

@@ -10,10 +10,11 @@ use crate::rejection::Rejection;
 use crate::units::Timestamp;
 use serde::{Deserialize, Serialize};
 
-/// What a command did.
+/// The effect of an applied command. `ReplicaSpoken` means that a replica's self-reported
+/// information was recorded.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {
-    /// It was already so: the command asked for what stood.
+    /// No change: the requested state was already in effect.
     Nothing,
     Bootstrapped,
     ClusterCreated {
@@ -34,11 +35,11 @@ pub enum Change {
     ContainerChanged {
         container: ContainerId,
     },
-    /// Each item of a `Place`, in order: taken, or why not.
+    /// The result of each item of a `Place`, in order.
     Placed {
         items: Vec<Result<ContainerId, Rejection>>,
     },
-    /// How many of the facts changed anything.
+    /// The number of observed facts that changed the state.
     Observed {
         changed: u32,
     },
@@ -66,11 +67,11 @@ pub enum Change {
     RuleRemoved {
         rule: RuleId,
     },
-    /// Each item of a `Reserve`, in order: held, or why not.
+    /// The result of each item of a `Reserve`, in order.
     Reserved {
         items: Vec<Result<ReservationId, Rejection>>,
     },
-    /// How many there were.
+    /// The number of reservations that were released.
     Released {
         count: u32,
     },
@@ -89,21 +90,21 @@ pub enum Change {
     TokenRevoked {
         token: TokenId,
     },
-    /// How many more machines may join with it.
+    /// A join token was used. `left` is the number of remaining uses.
     TokenSpent {
         left: u32,
     },
     ReplicaForgotten {
         replica: u64,
     },
-    /// Those that were issued up to then.
+    /// Certificates issued up to `at` were revoked.
     CertificatesRevoked {
         at: Timestamp,
     },
     ImageTagged {
         image: ImageId,
     },
-    /// `whole` if the endpoint sees it no longer.
+    /// `whole` is true if the image itself was removed from the endpoint, and not just a tag.
     ImageRemoved {
         image: ImageId,
         whole: bool,
@@ -128,5 +129,5 @@ pub enum Change {
     },
 }
 
-/// The answer to one command, as it travels back from apply.
+/// The result of applying one command.
 pub type Answer = Result<Change, Rejection>;

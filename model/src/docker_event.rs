@@ -11,7 +11,7 @@ use crate::units::{Bytes, Timestamp};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// One Docker event, with its log index, time and endpoint.
+/// One Docker event, with its log index, time and endpoint. `told` is its subject and action.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DockerEvent {
     pub index: u64,
@@ -20,7 +20,7 @@ pub struct DockerEvent {
     pub told: DockerEventBody,
 }
 
-/// The subject and action of a Docker event.
+/// The subject and action (`deed`) of a Docker event.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DockerEventBody {
     pub subject: DockerEventSubject,
@@ -33,14 +33,14 @@ pub enum DockerEventSubject {
     Container {
         id: ContainerId,
         name: String,
-        /// As its client had named it.
+        /// The image reference that the client specified.
         image: String,
-        /// Only its kind: what is on networks has events of its own for them.
+        /// Only the kind of network mode. Network attachments have their own events.
         network: NetworkMode,
         labels: BTreeMap<String, String>,
     },
     Image {
-        /// `sha256:…`, or the reference where that is what it is about.
+        /// `sha256:…`, or the image reference if the event concerns a reference.
         id: String,
         name: String,
         labels: BTreeMap<String, String>,
@@ -51,9 +51,9 @@ pub enum DockerEventSubject {
     Network {
         id: NetworkId,
         name: String,
-        /// Who was connected or disconnected.
+        /// The container that was connected or disconnected.
         container: Option<ContainerId>,
-        /// Whether it is an external network.
+        /// Whether the network is an external network.
         outer: bool,
     },
 }
@@ -61,7 +61,8 @@ pub enum DockerEventSubject {
 /// The action of a Docker event.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DockerAction {
-    // Of containers, the first and `Removed` of volumes and networks too; the fleet finds these itself.
+    // Container actions that the fleet publishes during apply. `Created` and `Removed` also apply
+    // to volumes and networks.
     Created,
     Started,
     Died {
@@ -113,7 +114,7 @@ pub enum DockerAction {
     ExecDetached {
         exec: ExecId,
     },
-    // Of images.
+    // Image actions.
     Committed {
         comment: String,
     },
@@ -125,11 +126,11 @@ pub enum DockerAction {
     Saved,
     Tagged,
     Untagged,
-    /// Of all that a prune took, containers or images.
+    /// A prune of containers or images, with the total space that it reclaimed.
     Pruned {
         reclaimed: Bytes,
     },
-    // Of networks; the fleet finds these itself.
+    // Network actions that the fleet publishes during apply.
     Connected,
     Disconnected,
     /// A container's run ended before its cached writes were flushed.
@@ -137,7 +138,7 @@ pub enum DockerAction {
 }
 
 impl DockerEventBody {
-    /// How much text there is in it: all that makes one larger than another.
+    /// Estimates the memory used by the event's variable-length fields.
     pub fn text_bytes(&self) -> usize {
         let (names, labels) = match &self.subject {
             DockerEventSubject::Container { name, image, labels, .. } => {
@@ -187,7 +188,7 @@ impl DockerEventBody {
             | DockerAction::Connected
             | DockerAction::Disconnected => 0,
         };
-        // Each label costs a place in a map as well.
+        // Add 64 bytes per label for its map entry.
         let pair = |(name, value): (&String, &String)| name.len() + value.len() + 64;
         names + deed + labels.into_iter().flatten().map(pair).sum::<usize>()
     }

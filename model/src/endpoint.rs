@@ -1,4 +1,4 @@
-//! A tenant's Docker API.
+//! Endpoints: tenants, each with its own Docker API, defaults and quota.
 
 use crate::EndpointPolicy;
 use crate::container::{BOOT_LABEL, COLD_BOOT};
@@ -17,22 +17,23 @@ pub struct Endpoint {
     pub id: EndpointId,
     /// Unique in the cell.
     pub name: String,
-    /// Where images enter; the datastore that most hosts reach if not set.
+    /// The datastore that receives new images. `None` selects the datastore that the most hosts
+    /// reach.
     pub image_store: Option<DatastoreId>,
     pub defaults: EndpointDefaults,
     pub quota: Quota,
-    /// Snapshots store this and the next field separately.
+    /// Snapshots store this field and the next separately.
     #[serde(skip)]
     pub policy: EndpointPolicy,
-    /// A forced deletion has begun, so nothing new is created in the endpoint.
+    /// A forced deletion has started, so no new objects may be created in the endpoint.
     #[serde(skip)]
     pub deleting: bool,
     pub meta: Meta,
 }
 
 impl Endpoint {
-    /// Whether each of its container VMs gets a machine that boots by itself, asked for or not. Kept as
-    /// the label that a container would ask with.
+    /// Whether all of the endpoint's container VMs boot from scratch instead of from a template,
+    /// regardless of their labels. Stored as the same label that a container would use.
     pub fn boots_cold(&self) -> bool {
         self.meta.labels.get(BOOT_LABEL).is_some_and(|value| value == COLD_BOOT)
     }
@@ -42,7 +43,8 @@ impl Endpoint {
         !self.meta.labels.contains_key(PLACEMENT_LABELS)
     }
 
-    /// Whether `--privileged` is accepted. It gives full rights over the container's guest kernel.
+    /// Whether `--privileged` is accepted. That option gives full rights over the container's guest
+    /// kernel.
     pub fn allows_privileged(&self) -> bool {
         self.meta.labels.contains_key(PRIVILEGED_LABEL)
     }
@@ -64,19 +66,19 @@ impl Endpoint {
     }
 }
 
-/// The most that an endpoint may hold at once; `None` is no limit.
+/// Limits on an endpoint's total allocations. `None` means no limit.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Quota {
-    /// Of what is charged on hosts, by container VMs and reservations.
+    /// CPU allocated on hosts to container VMs and reservations.
     pub cpu: Option<MilliCpus>,
     pub memory: Option<Bytes>,
-    /// Sizes of all disks, deltas included, thin or not.
+    /// Total provisioned size of all disks, including delta disks, thin or not.
     pub disk: Option<Bytes>,
-    /// Container VMs, stopped ones too, and reservations.
+    /// Number of container VMs, including stopped VMs, plus reservations.
     pub containers: Option<u32>,
 }
 
-/// What an endpoint holds; kept by apply.
+/// An endpoint's current allocations. Maintained by apply.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Usage {
     pub cpu: MilliCpus,
@@ -85,12 +87,12 @@ pub struct Usage {
     pub containers: u32,
 }
 
-/// What a container gets that does not say.
+/// Resource defaults for containers that specify none.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EndpointDefaults {
     pub cpu: MilliCpus,
     pub memory: Bytes,
-    /// Size of the delta disk as the guest sees it; it takes space only as it is written.
+    /// Virtual size of the delta disk. The disk is thin, and uses space only as it is written.
     pub disk: Bytes,
 }
 

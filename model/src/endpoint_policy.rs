@@ -5,23 +5,23 @@ use crate::{Bytes, ClusterId, Rejection};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// The label of a container or volume that chooses its cluster.
+/// The label that selects the cluster of a container or volume.
 pub const CLUSTER_LABEL: &str = "berth.cluster";
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EndpointPolicy {
     /// The clusters that the endpoint may use. Empty means all.
     pub clusters: BTreeSet<ClusterId>,
-    /// The cluster of containers and volumes that name none. `None` leaves it to the scheduler.
+    /// The cluster for containers and volumes that specify none. `None` lets the scheduler choose.
     pub default_cluster: Option<ClusterId>,
-    /// Host ports reserved for the endpoint. It publishes only these. Empty means any port that no
-    /// endpoint has reserved.
+    /// Host ports reserved for the endpoint, which may publish only these ports. Empty means any
+    /// port that no endpoint has reserved.
     pub ports: Vec<PortRange>,
     /// Allowed registries, or [`Self::ANY_REGISTRY`]. Empty means the scheduler's configured list.
     pub registries: Vec<String>,
     pub max_images: Option<u32>,
     pub max_image_bytes: Option<Bytes>,
-    /// The default network does not count.
+    /// Maximum number of networks, not counting the default network.
     pub max_networks: Option<u32>,
     /// The sustained rate of requests with the endpoint's credentials, on each replica.
     pub requests_per_second: Option<u32>,

@@ -11,12 +11,12 @@ use serde::{Deserialize, Serialize};
 #[doc(hidden)]
 pub use crate::compat::in_event::*;
 
-/// One change of one object. Several may share an index.
+/// One change of one object. Several events may share a log index.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
     pub index: u64,
     pub at: Timestamp,
-    /// Whose object it is; `SYSTEM` for the cell's own.
+    /// The endpoint that owns the object, or `SYSTEM` for cell-wide objects.
     pub endpoint: EndpointId,
     pub subject: Subject,
     pub what: FleetEventKind,
@@ -33,12 +33,12 @@ pub enum Subject {
     ContainerVm(ContainerId),
     Reservation(ReservationId),
     Rule(RuleId),
-    /// Clients change it on condition; no event tells of it.
+    /// Used only in conditional requests. Volumes have no fleet events.
     Volume(VolumeId),
 }
 
 impl Subject {
-    /// One word, as paths of the API write it in the plural.
+    /// Returns the kind's name. API paths use its plural.
     pub const fn kind(&self) -> &'static str {
         match self {
             Subject::Cluster(_) => "cluster",
@@ -60,38 +60,38 @@ pub enum FleetEventKind {
     Created,
     Changed,
     Removed,
-    /// A container VM came into a state: the position of its name in `VmState::NAMES`.
+    /// A container VM entered a state, given as an index into `VmState::NAMES`.
     State(u8),
-    /// No place was found for it.
+    /// No placement was found for the subject.
     Refused,
-    /// It had to give way to one of a higher priority.
+    /// The subject was preempted by a higher-priority request.
     Displaced,
-    /// A reservation's time ran out.
+    /// A reservation expired.
     Expired,
     HostConnected,
     HostSilent,
     MaintenanceBegan,
     MaintenanceEnded,
-    /// More is known of a silent host.
+    /// An unresponsive host has a new diagnosis.
     HostFound(Finding),
-    /// Runs on the host are to end.
+    /// Runs on the host were fenced.
     HostFenced,
     /// The container VM's run was lost with its host.
     Lost,
-    /// So was its delta, and it has an empty one now.
+    /// The container VM's delta disk was lost with its host, and replaced by an empty disk.
     DeltaReplaced,
     BrakeEngaged,
     BrakeReleased,
-    /// The container VM is to go to another host.
+    /// A migration of the container VM has started.
     MigrationBegan,
     Migrated,
-    /// Or was cancelled.
+    /// The migration failed or was cancelled.
     MigrationFailed,
-    /// The host is to be emptied.
+    /// A drain of the host has started.
     DrainBegan,
     /// The container VM's run ended before its cached writes were flushed.
     WritesMayBeLost,
-    /// `Changed`, with the part of the object that changed.
+    /// Like `Changed`, but identifies the part of the object that changed.
     Updated(ChangedPart),
 }
 
@@ -132,7 +132,7 @@ pub enum ChangedPart {
 }
 
 impl ChangedPart {
-    /// Its name in the API.
+    /// Returns the name used in the API.
     pub const fn name(self) -> &'static str {
         match self {
             ChangedPart::Name => "name",

@@ -17,7 +17,7 @@ use std::path::Path;
 
 /// The name of an endpoint's volume of pushed files.
 pub const FILES_VOLUME: &str = "berth-files";
-/// The directory of that volume that stands for `/`.
+/// The directory in the volume of pushed files that corresponds to `/`.
 pub const TREE: &str = "files";
 /// Label of hosts whose nodes support bind mounts and privileged containers. Its value is
 /// [`crate::volume::KNOWN`].
@@ -25,13 +25,13 @@ pub const FILES_LABEL: &str = "berth.files";
 /// Label of hosts whose guests follow absolute links in the source of a mount, and route a copy into
 /// a stopped container to its mounts. Its value is [`crate::volume::KNOWN`].
 pub const OFFLINE_COPIES_LABEL: &str = "berth.offline-copies";
-/// These can always be mounted. They are UTC unless they were pushed.
+/// Files that can always be mounted. They default to UTC unless they were pushed.
 pub const TIME_ZONE_FILES: [&str; 2] = ["/etc/localtime", "/etc/timezone"];
-/// The limit on the pushed files and directories of an endpoint.
+/// Maximum number of pushed files and directories per endpoint.
 pub const FILES_MAX: usize = 100_000;
-/// The limit on the size of an encoded [`PushPlan`].
+/// Maximum size of an encoded [`PushPlan`].
 pub const PLAN_MAX: u64 = 32 << 20;
-/// Part of every error after which a client repeats its request.
+/// Substring of every error after which a client retries its request.
 pub const INTERRUPTED: &str = "the transfer was interrupted";
 
 /// A read-only bind mount that is served from a copy.
@@ -50,7 +50,7 @@ impl FileCopy {
 }
 
 impl VolumeMount {
-    /// A live mount of the pushed path `source`.
+    /// Creates a live mount of the pushed path `source`.
     pub fn of_pushed(volume: VolumeId, source: &str, path: String, read_only: bool) -> Self {
         let subpath = format!("{TREE}{source}");
         let (copy, keep, link, found) = (false, false, None, None);
@@ -65,7 +65,7 @@ impl VolumeMount {
 
 impl ContainerSpec {
     pub fn file_copies(&self) -> impl Iterator<Item = FileCopy> + '_ {
-        // Searching is faster than parsing.
+        // Filter by prefix first, which is faster than parsing every mount.
         let texts = self.volumes.iter().filter(|text| text.starts_with(r#"{"source":"#));
         texts.filter_map(|text| match Mount::read(text) {
             Mount::Copy(copy) => Some(copy),
@@ -83,7 +83,7 @@ impl ContainerId {
     }
 }
 
-/// Whether `path` is `directory` or lies below it.
+/// Whether `path` is `directory` or is inside it.
 pub fn is_within(path: &str, directory: &str) -> bool {
     Path::new(path).starts_with(directory)
 }
@@ -100,7 +100,7 @@ pub fn is_valid_path(path: &str) -> bool {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FilesOperation {
-    /// On the volume of pushed files.
+    /// A request to the volume of pushed files.
     Store { volume: VolumeId, request: StoreRequest },
     /// Reads the archive of a [`StoreRequest::Pack`] of these paths, and updates the container's copies.
     UpdateCopies { paths: Vec<String> },
@@ -108,19 +108,20 @@ pub enum FilesOperation {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StoreRequest {
-    /// Writes one [`StoredFile`] per line, for all that is at or below the paths. Without paths, it
+    /// Writes one [`StoredFile`] per line, for every entry at or below the paths. Without paths,
     /// lists only the paths that were named in pushes.
     List { paths: Vec<String>, pushed_only: bool },
-    /// Writes a [`BindSource`] for each path. With `true`, a missing one is created as a directory.
+    /// Writes a [`BindSource`] for each path. If a path's flag is `true` and the path is missing,
+    /// it is created as a directory.
     Resolve { paths: Vec<(String, bool)> },
     /// Reads a [`PushPlan`] on one line, then a tar archive of its files. Writes a [`PushReport`].
     Push,
-    /// Writes a tar archive of those of the paths that exist. Its names are relative to `/`.
+    /// Writes a tar archive of the paths that exist. Entry names are relative to `/`.
     Pack { paths: Vec<String> },
-    /// Without `force`, it fails if containers wrote any of the files.
+    /// Removes the paths. Without `force`, fails if a container wrote any of the files.
     Remove { paths: Vec<String>, force: bool },
-    /// Reads a tar archive, and extracts it in the directory that a mount with this subpath shows. This
-    /// request works on any shared volume.
+    /// Reads a tar archive, and extracts it into `subpath` of the volume. This request works on any
+    /// shared volume.
     Unpack { subpath: String, is_files_volume: bool, keep_kinds: bool },
 }
 
@@ -128,9 +129,9 @@ pub enum StoreRequest {
 #[serde(rename_all = "kebab-case")]
 pub enum BindSource {
     NotPushed,
-    /// It is below a pushed directory, but does not exist.
+    /// The path is below a pushed directory, but does not exist.
     Missing,
-    /// `path` has no symbolic links.
+    /// The source exists. `path` has all symbolic links resolved.
     Found {
         path: String,
         is_small: bool,
@@ -147,7 +148,7 @@ pub enum FileKind {
     Other,
 }
 
-/// What a client compares to decide whether to send a file again.
+/// The file attributes that a client compares to decide whether to send the file again.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileVersion {
     pub kind: FileKind,
@@ -156,8 +157,8 @@ pub struct FileVersion {
     pub mode: u32,
     pub uid: u32,
     pub gid: u32,
-    /// Identifies the local directory that has this version, so that another checkout at the same path
-    /// is not taken for an edit of it. Empty if unknown.
+    /// Identifies the local directory that has this version, so that another checkout at the same
+    /// path is not mistaken for an edit. Empty if unknown.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub origin: String,
     /// The other directories that pulled this version, newest first.
@@ -170,13 +171,14 @@ impl FileVersion {
         (self.kind, &self.digest) == (other.kind, &other.digest)
     }
 
-    /// Whether the user changed the owner since `last`. Another checkout has other owners anyway.
+    /// Whether the user changed the owner since `last`. A different owner in another checkout does
+    /// not count.
     pub fn edits_owner(&self, last: &FileVersion) -> bool {
         (self.uid, self.gid) != (last.uid, last.gid) && !self.is_elsewhere(last)
     }
 
-    /// The same for the mode. Of another checkout, only the owner's execute bit counts, which no umask
-    /// changes.
+    /// Whether the user changed the mode since `last`. For another checkout, only the owner's
+    /// execute bit counts, because umasks do not affect it.
     pub fn edits_mode(&self, last: &FileVersion) -> bool {
         (self.mode ^ last.mode) & if self.is_elsewhere(last) { 0o100 } else { 0o7777 } != 0
     }
@@ -186,7 +188,8 @@ impl FileVersion {
         std::iter::once(&self.origin).chain(&self.also_pulled).filter(|it| !it.is_empty())
     }
 
-    /// A record of an earlier release has no origin, so only its owner tells another checkout.
+    /// Whether `last` came from another checkout. Records of earlier releases have no origin, so
+    /// their owner is compared instead.
     fn is_elsewhere(&self, last: &FileVersion) -> bool {
         let differs =
             if last.origin.is_empty() { self.uid != last.uid } else { self.origin != last.origin };
@@ -197,11 +200,11 @@ impl FileVersion {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum FileState {
-    /// It has the content that was pushed.
+    /// The file has the content that was pushed.
     Pushed,
-    /// A container created or changed it.
+    /// A container created or changed the file.
     Written,
-    /// It was pushed, and a container deleted it.
+    /// The file was pushed, and a container deleted it.
     Deleted,
 }
 
@@ -217,7 +220,7 @@ pub struct StoredFile {
     /// The client's version at its last push or pull.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pushed: Option<FileVersion>,
-    /// A container wrote it, and it has not changed since it was pulled.
+    /// Whether a container wrote the file, and it has not changed since it was pulled.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_pulled: bool,
 }
@@ -225,9 +228,9 @@ pub struct StoredFile {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PushPlan {
-    /// The paths that the user named. They and all below them can be mounted.
+    /// The paths that the user named. These paths and their descendants can be mounted.
     pub roots: BTreeSet<String>,
-    /// New and changed entries. The archive has the regular files and links.
+    /// New and changed entries. The archive contains the regular files and links.
     pub files: BTreeMap<String, FileVersion>,
     /// Entries of earlier pushes that the client no longer has.
     pub removed: BTreeSet<String>,
@@ -235,14 +238,14 @@ pub struct PushPlan {
     pub pulled: BTreeMap<String, FileVersion>,
     /// The total size of `files`.
     pub bytes: u64,
-    /// Overwrite what containers wrote.
+    /// Overwrite files that containers wrote.
     pub force: bool,
-    /// The client has pulled those of `removed` that containers wrote.
+    /// Whether the client has pulled the files in `removed` that containers wrote.
     pub removes_pulled: bool,
-    /// The sources of containers' mounts. Such a file keeps its inode, and any other is replaced
-    /// atomically. `None` if the client does not know them.
+    /// The source paths of containers' mounts. These files keep their inodes, and all others are
+    /// replaced atomically. `None` if the client does not know the mounts.
     pub mounted: Option<BTreeSet<String>>,
-    /// Nothing is overwritten or removed at or below these paths, or where their links lead.
+    /// Nothing is overwritten or removed at or below these paths, or the targets of their symlinks.
     pub protected: BTreeSet<String>,
 }
 
@@ -258,7 +261,8 @@ pub struct PushReport {
     /// The plan's roots, if anything changed.
     pub changed: Vec<String>,
     pub warnings: Vec<String>,
-    /// The plan's roots in any case, because an earlier push may not have reached the containers.
+    /// The plan's roots, even if nothing changed, because an earlier push may not have reached the
+    /// containers.
     pub roots: Vec<String>,
 }
 

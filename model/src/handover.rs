@@ -6,8 +6,8 @@
 //!  target:         Ready      Took, Took, …            WentOn
 //! ```
 //!
-//! Either node may abort with `GivenUp`. These messages do not decide which host owns the run, see
-//! [`crate::migration`].
+//! Either node may abort with `GivenUp`, which carries the reason. These messages do not decide
+//! which host owns the run, see [`crate::migration`].
 
 use crate::container::exec::ExecState;
 use crate::container::health::HealthReport;
@@ -25,66 +25,74 @@ pub use crate::compat::in_handover::*;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Handover {
     Offer(Box<HandoverOffer>),
-    /// A machine of that shape waits.
+    /// The target has started a VM of the offered shape, which waits for the migration stream.
     Ready,
-    /// The next piece of what one hypervisor tells the other.
+    /// The next chunk of the hypervisor's migration stream.
     State(#[serde(with = "bytes")] Vec<u8>),
-    /// So many bytes of it the target's hypervisor has taken in all.
+    /// Total bytes of the migration stream that the target's hypervisor has consumed.
     Took(u64),
-    /// That was all, and the source's machine is halted until the two have decided.
+    /// The migration stream is complete. The source's VM stays paused until the nodes have decided
+    /// which host owns the run.
     Whole {
-        /// Until now.
+        /// The cost of the migration so far.
         cost: MigrationCost,
         link: Box<AgentLink>,
     },
-    /// The guest runs on the target.
+    /// The guest has resumed on the target.
     WentOn,
-    /// With the downtime by the source's clock, until it heard of that.
+    /// The final cost. It includes the downtime, measured by the source's clock until `WentOn`
+    /// arrived.
     Cost(MigrationCost),
     GivenUp(String),
-    /// Just before `Whole`, for each that the source knows in the run.
+    /// One exec of the run. The source sends one such message per exec, just before `Whole`.
     Exec(Box<MovedExec>),
-    /// Before `Ready`, where disks are copied or the base disk is out of reach: files, up to a `Keep`.
+    /// The target requests files, including the base disk if `base` is set. Sent before `Ready`, if
+    /// disks are copied or the target cannot reach the base disk. The source replies with `File`
+    /// messages followed by `Keep`.
     Wants {
         base: bool,
     },
-    /// A piece of one that lies beside the delta.
+    /// A chunk of a file that is stored next to the delta disk.
     File {
         name: String,
         offset: u64,
         #[serde(with = "bytes")]
         bytes: Vec<u8>,
     },
-    /// The files so far are to be on the disk; answered with `Kept`.
+    /// Asks the target to make the files received so far durable. Answered with `Kept`.
     Keep,
     Kept,
-    /// After `Ready`, either way: what the hypervisors say of one of the disks that are copied. None is the end.
+    /// Data that the hypervisors exchange to copy the disk at `position`. Sent in both directions
+    /// after `Ready`. Empty `bytes` means end of stream.
     Disk {
         position: u8,
         #[serde(with = "bytes")]
         bytes: Vec<u8>,
     },
-    /// After `Whole`, where the delta is copied: the source is to decide. Answered with `Yours` once it has.
+    /// The target has received all data, and asks the source to decide ownership. Sent after
+    /// `Whole` if the delta disk is copied. The source answers with `Yours` once it has handed over
+    /// the run.
     HasAll,
     Yours,
-    /// Before `Offer`, to a node whose Hello has [`MACHINE_MODEL`].
+    /// The VM's machine model. Sent before `Offer`, to a node whose Hello has [`MACHINE_MODEL`].
     Model(Box<MachineModel>),
 }
 
-/// The feature of nodes that understand [`Handover::Model`].
+/// The feature flag of nodes that support [`Handover::Model`].
 pub const MACHINE_MODEL: &str = "machine-model";
 
-/// What a running guest sees of its machine, whichever QEMU is installed by now.
+/// The machine type and CPU features that a running guest sees, regardless of the currently
+/// installed QEMU version.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MachineModel {
-    /// Such as `pc-q35-7.2`.
+    /// QEMU's machine type, such as `pc-q35-7.2`.
     pub machine_type: String,
     /// Feature bits by CPUID leaf, subleaf and register, such as `0x7.0.EBX`.
     pub cpuid: BTreeMap<String, u64>,
 }
 
 impl MachineModel {
-    /// A CPUID register with features that `other` lacks, and their bits.
+    /// Returns the first CPUID register with features that `other` lacks, and the missing bits.
     pub fn missing_in(&self, other: &MachineModel) -> Option<(&str, u64)> {
         self.cpuid.iter().find_map(|(register, own)| {
             let missing = own & !other.cpuid.get(register).unwrap_or(&0);
@@ -98,40 +106,44 @@ impl MachineModel {
 pub struct HandoverOffer {
     pub shape: VmShape,
     pub started_at: Timestamp,
-    /// Up to where the guest may write its log.
+    /// The guest's log credit: the size up to which it may write its log.
     pub log_credit: u64,
 }
 
-/// The virtual hardware that a VM was started with. The order of its run may have changed since.
+/// The virtual hardware that a VM was started with. The run's order may have changed since.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VmShape {
     pub vcpus: u64,
     pub memory: Bytes,
     pub cpu_model: String,
-    /// That its guest sees: one or more.
+    /// Number of NUMA nodes that the guest sees. At least 1.
     pub numa_nodes: u16,
     pub balloon: bool,
-    /// Holds the base disk that its guest has mounted. That of another need not have the same bytes.
+    /// The datastore with the base disk that the guest has mounted. Another datastore's copy is not
+    /// necessarily byte-identical.
     pub image_datastore: DatastoreId,
 }
 
-/// The source's end of the link to the guest's agent, as it is once the guest is halted. The target goes on with it, so
-/// that to the agent a connection broke and no more.
+/// The state of the source's link to the guest agent, captured once the guest is paused. The target
+/// resumes from this state, so the agent sees only a reconnect. `beside` is the channel state of
+/// each exec.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AgentLink {
-    /// As `berth_wire::channel` saves an endpoint.
+    /// The channel endpoint, as serialized by `berth_wire::channel`.
     #[serde(with = "bytes")]
     pub channel: Vec<u8>,
-    /// For room in that.
+    /// Messages that are waiting for room in the channel.
     pub waiting: Vec<HostToGuest>,
-    /// What the agent has said of the main process, and does not say again.
+    /// The main process's status as already reported by the agent, which does not repeat these
+    /// reports.
     pub running: bool,
     pub exited: Option<ExitStatus>,
     pub health: Option<HealthReport>,
-    /// Bytes of its stdin that were sent, and up to where more may be.
+    /// Bytes of stdin sent to the main process. `stdin_upto` is the current credit.
     pub stdin_sent: u64,
     pub stdin_upto: u64,
-    /// What waits for credit or room: bytes, or else the end.
+    /// Stdin data that is waiting for credit or for room in the channel. `stdin_ends` marks a
+    /// pending EOF.
     #[serde(with = "bytes")]
     pub stdin_rest: Vec<u8>,
     pub stdin_ends: bool,
@@ -141,28 +153,28 @@ pub struct AgentLink {
 /// The channel state of one exec process between node and agent, see [`crate::container::exec`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExecChannelState {
-    /// As the agent knows it.
+    /// The exec ID in the guest agent protocol.
     pub number: u32,
     /// `None` for a guest operation.
     pub exec: Option<ExecId>,
-    /// Once it has started.
+    /// Set once the process has started.
     pub pid: Option<u32>,
     pub stdin_sent: u64,
     pub stdin_upto: u64,
-    /// What its output has cost so far, and may cost in all.
+    /// Output credit used so far. `output_upto` is the total credit granted.
     pub output_heard: u64,
     pub output_upto: u64,
 }
 
-/// An exec as clients know it.
+/// The client-visible state of an exec that is being migrated.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MovedExec {
     pub exec: ExecId,
     pub epoch: Epoch,
     pub state: ExecState,
-    /// How often it has moved, this time included.
+    /// Number of migrations of the exec, including the current migration.
     pub leg: u64,
-    /// A client may come after it.
+    /// Whether a client is attached and may reconnect on the target.
     pub has_client: bool,
 }
 

@@ -11,7 +11,7 @@ use std::cmp::Ordering;
 use std::fmt;
 use std::str::FromStr;
 
-/// A text that is not an id of the wanted kind.
+/// Error for a string that is not a valid ID of the expected kind.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("`{text}` is not {kind} id: expected {expected}")]
 pub struct IdError {
@@ -20,7 +20,7 @@ pub struct IdError {
     text: String,
 }
 
-/// As arrays are ordered, by whole words instead of bytes: maps by id compare all the time.
+/// Compares IDs in byte order, but 16 bytes at a time, because maps keyed by ID compare constantly.
 #[inline]
 fn order<const N: usize>(one: &[u8; N], other: &[u8; N]) -> Ordering {
     let (one, _) = one.as_chunks::<16>();
@@ -31,7 +31,7 @@ fn order<const N: usize>(one: &[u8; N], other: &[u8; N]) -> Ordering {
     orders.find(|order| order.is_ne()).unwrap_or(Ordering::Equal)
 }
 
-/// Reads the bytes of an id, and no other number of them.
+/// A visitor that accepts exactly `N` bytes.
 struct IdBytes<const N: usize>;
 
 impl<const N: usize> Visitor<'_> for IdBytes<N> {
@@ -66,12 +66,12 @@ macro_rules! id {
         }
 
         impl $name {
-            /// The id with these bytes.
+            /// Creates an ID from its bytes.
             pub const fn from_bytes(bytes: [u8; $bytes]) -> Self {
                 Self(bytes)
             }
 
-            /// A fresh id from the caller's source of randomness.
+            /// Generates a new ID from the caller's RNG.
             pub fn random(source: &mut impl rand::RngCore) -> Self {
                 let mut bytes = [0; $bytes];
                 source.fill_bytes(&mut bytes);
@@ -82,7 +82,7 @@ macro_rules! id {
                 &self.0
             }
 
-            /// The first twelve hex digits, as people read them in tables and logs.
+            /// Returns the first twelve hex digits, as shown in tables and logs.
             pub fn short(&self) -> String {
                 hex::encode(&self.0[..6])
             }
@@ -141,88 +141,91 @@ macro_rules! id {
 }
 
 id!(
-    /// One container VM, from create to rm.
+    /// Identifies a container VM, from creation to removal.
     ContainerId, 32, "a container", "", "64 hex digits"
 );
 id!(
-    /// One image: the SHA-256 digest of its config document, without the `sha256:` in front.
+    /// Identifies an image: the SHA-256 digest of its config document, without the `sha256:`
+    /// prefix.
     ImageId, 32, "an image", "", "64 hex digits"
 );
 id!(
-    /// One layer of images: the SHA-256 digest of its uncompressed tar.
+    /// Identifies an image layer: the SHA-256 digest of its uncompressed tar archive.
     LayerId, 32, "a layer", "", "64 hex digits"
 );
 id!(
-    /// What a registry calls a blob or manifest by: the SHA-256 digest of its bytes.
+    /// Identifies a blob or manifest in a registry: the SHA-256 digest of its bytes.
     BlobDigest, 32, "a digest", "sha256:", "`sha256:` and 64 hex digits"
 );
 id!(
-    /// One Raft group and what it owns.
+    /// Identifies a cell: one Raft group and the objects that it manages.
     CellId, 16, "a cell", "cell-", "cell- and 32 hex digits"
 );
 id!(
-    /// Hosts that share datastores, networks and policies.
+    /// Identifies a cluster: hosts that share datastores, networks and policies.
     ClusterId, 16, "a cluster", "cluster-", "cluster- and 32 hex digits"
 );
 id!(
-    /// A machine that runs container VMs.
+    /// Identifies a host: a machine that runs container VMs.
     HostId, 16, "a host", "host-", "host- and 32 hex digits"
 );
 id!(
-    /// A place for files; the same id on every host that reaches it.
+    /// Identifies a datastore. The ID is the same on every host that reaches it.
     DatastoreId, 16, "a datastore", "datastore-", "datastore- and 32 hex digits"
 );
 id!(
-    /// A place that is held: host, datastores and what they are charged.
+    /// Identifies a reservation: capacity that is held on a host and on datastores.
     ReservationId, 16, "a reservation", "reservation-", "reservation- and 32 hex digits"
 );
 id!(
-    /// A placement rule.
+    /// Identifies a placement rule.
     RuleId, 16, "a rule", "rule-", "rule- and 32 hex digits"
 );
 id!(
-    /// Requests that are placed all or none.
+    /// Identifies a gang: placement requests that succeed or fail together.
     GangId, 16, "a gang", "gang-", "gang- and 32 hex digits"
 );
 id!(
-    /// A tenant's Docker API.
+    /// Identifies an endpoint: a tenant's Docker API.
     EndpointId, 16, "an endpoint", "endpoint-", "endpoint- and 32 hex digits"
 );
 id!(
-    /// One request of one client, the same in every log line and command that it causes.
+    /// Identifies a client request in every log line and command that it causes.
     RequestId, 16, "a request", "request-", "request- and 32 hex digits"
 );
 id!(
-    /// A client's word that two requests are the same; one key, one effect.
+    /// A client-supplied key that marks retries of one request, so that the request takes effect
+    /// only once.
     IdempotencyKey, 16, "an idempotency key", "key-", "key- and 32 hex digits"
 );
 
 id!(
-    /// A token of the API; the secret that goes with it is no part of its id.
+    /// Identifies an API token. The ID does not include the token's secret.
     TokenId, 16, "a token", "token-", "token- and 32 hex digits"
 );
 
 id!(
-    /// A process that was started beside a container's main one.
+    /// Identifies an exec: an additional process in a container.
     ExecId, 32, "an exec", "", "64 hex digits"
 );
 
 id!(
-    /// One volume, from create to rm.
+    /// Identifies a volume, from creation to removal.
     VolumeId, 16, "a volume", "volume-", "volume- and 32 hex digits"
 );
 
 id!(
-    /// One network, from create to rm.
+    /// Identifies a network, from creation to removal.
     NetworkId, 32, "a network", "", "64 hex digits"
 );
 
 impl IdempotencyKey {
-    /// No client's key begins like this, but one in 280,000,000,000,000.
+    /// Prefix that marks a short-lived key. A random client key has this prefix with a probability
+    /// of 1 in 2^48.
     const FLEETING: [u8; 6] = [0xff; 6];
 
-    /// A short-lived key for a command whose client sent none. It only deduplicates the proposer's
-    /// own retries.
+    /// Generates a short-lived key for a command whose client sent none. The key only deduplicates
+    /// the proposer's own retries.
     pub fn fleeting(source: &mut impl rand::RngCore) -> Self {
         let mut key = Self::random(source);
         key.0[..Self::FLEETING.len()].copy_from_slice(&Self::FLEETING);
@@ -235,11 +238,12 @@ impl IdempotencyKey {
 }
 
 impl ReservationId {
-    /// A bit that marks those whose request nobody can repeat.
+    /// The bit that marks a reservation whose request cannot be retried.
     const ONCE: u8 = 0x80;
 
-    /// Number `position` of a request's reservations; the first 12 of the request's bytes tell it apart.
-    /// Those of one request are neighbours in every map by id, so that a batch changes few places in it.
+    /// Returns the ID of reservation number `position` of a request, which is identified by its
+    /// first 12 bytes. The reservations of one request are adjacent in every map keyed by ID, so a
+    /// batch touches few parts of the map.
     pub fn of_request(request: &[u8; 16], position: u32) -> Self {
         let mut bytes = *request;
         bytes[12..].copy_from_slice(&position.to_be_bytes());
@@ -247,47 +251,49 @@ impl ReservationId {
         Self(bytes)
     }
 
-    /// Of the room that the migration with this count holds on its target.
+    /// Returns the ID of the reservation that migration number `count` holds on its target.
     pub fn of_migration(count: u64) -> Self {
         let mut bytes = [0xfe; 16];
         bytes[4..12].copy_from_slice(&count.to_be_bytes());
         Self(bytes).once()
     }
 
-    /// Marks the key as belonging to a request without an idempotency key. Sending such a request
+    /// Marks the ID as belonging to a request without an idempotency key. Sending such a request
     /// again makes a new request.
     pub fn once(mut self) -> Self {
         self.0[12] |= Self::ONCE;
         self
     }
 
-    /// Stands for the request that it was made for; `None` if that cannot come again.
+    /// Returns the key that identifies the reservation's request, or `None` if that request cannot
+    /// be retried.
     pub fn request(&self) -> Option<IdempotencyKey> {
         let mut key = self.0;
         key[12..].fill(0);
         (self.0[12] & Self::ONCE == 0).then_some(IdempotencyKey(key))
     }
 
-    /// Under which it is remembered once it has ended; `None` if nobody can ask for it again.
+    /// Returns the key under which the reservation is recorded after it has ended, or `None` if its
+    /// request cannot be retried.
     pub fn ended(&self) -> Option<IdempotencyKey> {
         (self.0[12] & Self::ONCE == 0).then_some(IdempotencyKey(self.0))
     }
 }
 
 impl VolumeId {
-    /// virtio-blk serial: `v` and the first 19 hex digits.
+    /// Returns the volume's virtio-blk serial: `v` followed by the first 19 hex digits.
     pub fn serial(&self) -> String {
         format!("v{}", &hex::encode(self.0)[..19])
     }
 }
 
 impl EndpointId {
-    /// The endpoint of what is made through `/v1`, and of clusters, hosts and datastores.
+    /// The endpoint that owns clusters, hosts, datastores and the objects created through `/v1`.
     pub const SYSTEM: EndpointId = EndpointId([0; 16]);
 }
 
-/// One start of a container VM: the fencing number. Rises with every start, restart elsewhere
-/// and migration, and never falls; 0 means never started.
+/// The fencing number of one run of a container VM. It increases with every start, failover and
+/// migration, and never decreases. 0 means never started.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -305,8 +311,9 @@ impl fmt::Display for Epoch {
     }
 }
 
-/// The number of an assignment; a node refuses an older one. It is the index in the log of the
-/// state that the assignment was computed from, so it rises over leaders.
+/// The sequence number of an assignment. A node refuses an older generation. The value is the log
+/// index of the state from which the assignment was computed, so it increases across leader
+/// changes.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -342,7 +349,7 @@ mod tests {
         let mut bytes = [7; 16];
         let one = VolumeId::from_bytes(bytes).serial();
         assert_eq!(one, "v0707070707070707070");
-        // virtio-blk has room for 20 bytes.
+        // A virtio-blk serial has at most 20 bytes.
         assert_eq!(one.len(), 20);
         bytes[0] = 8;
         assert_ne!(VolumeId::from_bytes(bytes).serial(), one);

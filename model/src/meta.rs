@@ -5,16 +5,16 @@ use crate::units::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Whose an object is, and which commands made and last changed it.
+/// An object's owner and labels, and the commands that created and last changed it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Meta {
-    /// `EndpointId::SYSTEM` for what belongs to the cell itself.
+    /// The owning endpoint. `EndpointId::SYSTEM` for objects that belong to the cell itself.
     pub endpoint: EndpointId,
-    /// Index of the command that made the object.
+    /// Log index of the command that created the object.
     pub created: u64,
-    /// Index of the command that last changed it.
+    /// Log index of the command that last changed the object.
     pub modified: u64,
-    /// Leader-stamped.
+    /// The creation time, by the leader's clock.
     pub created_at: Timestamp,
     pub labels: BTreeMap<String, String>,
 }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  Migrate ─► source: Want::Send ─── memory ───► target: Want::Receive
-//!                          └─► <container>/migration.<name>: "moved" or "stayed", whoever writes first ◄─┘
+//!                          └─► <container>/migration.<name>: "moved" or "stayed", the first write wins ◄─┘
 //!                                   └─► VmMoved or VmStayed, from either node
 //! ```
 //!
@@ -19,10 +19,11 @@ use crate::units::Bytes;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// Label of hosts whose node sends and receives machines. Those with the same value can have each other's.
+/// Label of hosts whose nodes support live migration. VMs can migrate between hosts with the same
+/// value.
 pub const MIGRATES_LABEL: &str = "berth.migrates";
 
-/// The version in a machine type such as `pc-q35-7.2`.
+/// Parses the version from a machine type such as `pc-q35-7.2`.
 pub fn q35_version(machine_type: &str) -> Option<(u32, u32)> {
     let (major, minor) = machine_type.strip_prefix("pc-q35-")?.split_once('.')?;
     Some((major.parse().ok()?, minor.parse().ok()?))
@@ -38,7 +39,7 @@ pub fn is_upgrade(source: &str, target: &str) -> bool {
     parts(source).zip(parts(target)).is_some_and(|(from, to)| from.0 < to.0 && from.1 == to.1)
 }
 
-/// As [`is_upgrade`], for RHEL's machine types, such as `pc-q35-rhel9.2.0`.
+/// Like [`is_upgrade`], for RHEL's machine types, such as `pc-q35-rhel9.2.0`.
 pub fn is_rhel_upgrade(source: &str, target: &str) -> bool {
     fn parts(label: &str) -> Option<([u32; 3], &str)> {
         let mut parts = label.strip_prefix("qemu.pc-q35-rhel")?.splitn(4, '.');
@@ -48,18 +49,19 @@ pub fn is_rhel_upgrade(source: &str, target: &str) -> bool {
     parts(source).zip(parts(target)).is_some_and(|(from, to)| from.0 < to.0 && from.1 == to.1)
 }
 
-/// Label of hosts whose node takes disks along that the other host does not reach.
+/// Label of hosts whose nodes support storage migration, which copies disks that the other host
+/// cannot reach.
 pub const MIRRORS_LABEL: &str = "berth.mirrors";
 
-/// Names one migration among all that a cell ever ordered, in whatever incarnation.
+/// Uniquely identifies a migration across all incarnations of a cell.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct MigrationNumber {
     pub incarnation: Incarnation,
-    /// From 1, in the incarnation.
+    /// Sequence number within the incarnation, starting at 1.
     pub count: u64,
 }
 
-/// What both nodes are told.
+/// The instructions that both nodes of a live migration receive.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MigrationOrder {
     pub number: MigrationNumber,
@@ -67,37 +69,38 @@ pub struct MigrationOrder {
     pub to: HostId,
     /// `address:port` of the target's stream listener.
     pub address: String,
-    /// A second; `None` for what the network gives.
+    /// Bandwidth limit in bytes per second. `None` means no limit.
     pub bandwidth: Option<Bytes>,
-    /// After so long each node gives it up.
+    /// Timeout after which each node aborts the migration.
     pub seconds: u32,
-    /// It is to be given up, unless it is decided already.
+    /// Whether to abort the migration, unless its outcome is already decided.
     pub cancelled: bool,
     pub copies: Copies,
 }
 
-/// What the target does not reach, and the datastores on which it gets that.
+/// The disks that the target cannot reach, with the datastores to which they are copied.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Copies {
-    /// With all that lies beside it.
+    /// The destination of the delta disk and the other files in its directory.
     pub delta: Option<DatastoreId>,
     pub volumes: Vec<(VolumeId, DatastoreId)>,
-    /// For later starts; only along with a disk.
+    /// The image to transfer for later starts. Set only if a disk is copied too.
     pub image: Option<ImageTransferOrder>,
 }
 
-/// Of memory and disks, as far as the source knows: what is written meanwhile adds to both.
+/// Transfer progress of memory and disks, as known to the source. Guest writes during the migration
+/// increase both values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Progress {
     pub left: Bytes,
     pub total: Bytes,
 }
 
-/// What a migration took, as far as the node that tells of it knows.
+/// The cost of a migration, as known to the reporting node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MigrationCost {
     pub total_ms: u64,
-    /// From the source's halt until the target's guest went on.
+    /// Time from the pause on the source until the guest resumed on the target.
     pub downtime_ms: u64,
     pub sent: Bytes,
 }
@@ -107,13 +110,13 @@ impl Copies {
         self.delta.is_none() && self.volumes.is_empty()
     }
 
-    /// Where the copy of this one lies, if it has one.
+    /// Returns the datastore to which this volume is copied, if any.
     pub fn of_volume(&self, id: VolumeId) -> Option<DatastoreId> {
         self.volumes.iter().find(|(volume, _)| *volume == id).map(|(_, datastore)| *datastore)
     }
 }
 
-/// Fit for the name of a file.
+/// The format is safe to use in a file name.
 impl fmt::Display for MigrationNumber {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}-{}", self.incarnation.0, self.count)

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 #[doc(hidden)]
 pub use crate::compat::in_mobility::*;
 
-/// One container VM that is to go to another host.
+/// A request to migrate one container VM to another host. `manner` selects live or cold migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Move {
     pub container: ContainerId,
@@ -33,7 +33,7 @@ pub enum Manner {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MigrationReason {
     pub cause: Cause,
-    /// For people; the first [`MigrationReason::TEXT_MAX`] characters are kept.
+    /// A human-readable explanation, truncated to [`MigrationReason::TEXT_MAX`] characters.
     pub text: String,
 }
 
@@ -52,15 +52,15 @@ pub enum Cause {
     Found,
 }
 
-/// The record of one move.
+/// The record of one migration. `manner` is live or cold, and `since` is the start time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Migration {
     pub number: MigrationNumber,
     pub container: ContainerId,
-    /// As it was then: the record outlives the container VM.
+    /// The container's name at the time. The record outlives the container VM.
     pub name: String,
     pub endpoint: EndpointId,
-    /// Of the run that leaves.
+    /// The epoch of the run on the source host.
     pub epoch: Epoch,
     pub cluster: ClusterId,
     pub from: HostId,
@@ -68,23 +68,25 @@ pub struct Migration {
     pub manner: Manner,
     pub reason: MigrationReason,
     pub since: Timestamp,
-    /// These three as they were when it began, see [`MigrationOrder`].
+    /// This field and the next two are fixed when the migration starts. See [`MigrationOrder`].
     pub address: String,
     pub bandwidth: Option<Bytes>,
     pub seconds: u32,
     pub copies: Copies,
-    /// As its source told last.
+    /// The progress that the source last reported.
     pub progress: Option<Progress>,
-    /// Why it is to be given up. A live one may be decided already, and then moves all the same.
+    /// The reason for a requested cancellation. A live migration whose outcome is already decided
+    /// still completes.
     pub cancelled: Option<String>,
-    /// `None` while it is open.
+    /// The end time and outcome. `None` while the migration is in progress.
     pub ended: Option<(Timestamp, MigrationOutcome)>,
 }
 
 /// How a migration ended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MigrationOutcome {
-    /// Of a cold one only the time is known, from its beginning until it was placed on the target.
+    /// The VM has moved. For a cold migration only the duration is known, from the start until
+    /// placement on the target.
     Moved(MigrationCost),
     Failed {
         why: String,
@@ -94,21 +96,23 @@ pub enum MigrationOutcome {
     },
 }
 
-/// A host that is in maintenance and is being emptied.
+/// The drain of a host, which is in maintenance while its VMs are moved away.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Drain {
     pub since: Timestamp,
-    /// It is about to be switched off; the drain then ends by itself when it is back.
+    /// Set if the host is about to be powered off. The drain then ends automatically when the host
+    /// returns.
     pub shutdown: Option<Shutdown>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Shutdown {
-    /// Never `Conditional`: what that came to.
+    /// The effective policy. `Conditional` has already been resolved, so it never appears here.
     pub policy: ShutdownPolicy,
-    /// The host is back once it tells of another, or is heard after a silence.
+    /// The host's boot ID before the shutdown. The host has returned once it reports a different
+    /// ID, or reconnects after being unresponsive.
     pub boot_id: String,
-    /// It was in maintenance before, and stays so.
+    /// Whether the host was already in maintenance, and stays in maintenance afterwards.
     pub keeps_maintenance: bool,
 }
 
@@ -183,7 +187,7 @@ pub enum MigrationBlocker {
 }
 
 impl Manner {
-    /// As the API, metrics and logs name it.
+    /// Returns the name used in the API, metrics and logs.
     pub const fn name(self) -> &'static str {
         match self {
             Manner::Live => "live",
@@ -201,7 +205,7 @@ impl MigrationReason {
 }
 
 impl Cause {
-    /// As the API, metrics and logs name it.
+    /// Returns the name used in the API, metrics and logs.
     pub const fn name(self) -> &'static str {
         match self {
             Cause::Operator => "operator",
@@ -215,10 +219,10 @@ impl Cause {
 }
 
 impl Migration {
-    /// Most that one command begins.
+    /// Maximum number of migrations that one command may start.
     pub const AT_ONCE_MAX: usize = 256;
 
-    /// What the nodes of a live one are told.
+    /// Returns the order for the two nodes of a live migration.
     pub fn order(&self) -> MigrationOrder {
         MigrationOrder {
             number: self.number,
@@ -238,7 +242,7 @@ impl Migration {
 }
 
 impl MigrationOutcome {
-    /// As the API, metrics and logs name it.
+    /// Returns the name used in the API, metrics and logs.
     pub const fn name(&self) -> &'static str {
         match self {
             MigrationOutcome::Moved(_) => "moved",
@@ -247,7 +251,7 @@ impl MigrationOutcome {
         }
     }
 
-    /// Of one that did not move.
+    /// Returns the reason for a failure or cancellation.
     pub fn why(&self) -> Option<&str> {
         match self {
             MigrationOutcome::Moved(_) => None,
@@ -257,7 +261,7 @@ impl MigrationOutcome {
 }
 
 impl Drain {
-    /// Whether what runs there is moved, rather than stopped.
+    /// Whether the host's VMs are migrated rather than stopped.
     pub fn migrates(&self) -> bool {
         self.shutdown.as_ref().is_none_or(|shutdown| shutdown.policy == ShutdownPolicy::Migrate)
     }

@@ -32,33 +32,38 @@ use std::sync::Arc;
 #[doc(hidden)]
 pub use crate::compat::in_network::*;
 
-/// Label of hosts whose nodes and switches know networks; its value is [`crate::volume::KNOWN`].
+/// Label of hosts whose nodes and switches support networks. The value is [`crate::volume::KNOWN`].
 pub const NETWORKS_LABEL: &str = "berth.networks";
-/// Label of the same hosts: their [`SwitchAddress`].
+/// Host label with the host's [`SwitchAddress`].
 pub const SWITCH_LABEL: &str = "berth.switch";
-/// Label of hosts: all their addresses but loopback and link-local ones, with commas between.
+/// Host label with all of the host's addresses except loopback and link-local, separated by commas.
 pub const ADDRESSES_LABEL: &str = "berth.addresses";
-/// Label of hosts: ports that they need themselves and no container gets, with commas between.
+/// Host label with the ports that the host reserves for itself, separated by commas. Containers
+/// cannot publish these ports.
 pub const OWN_PORTS_LABEL: &str = "berth.own-ports";
-/// Label of hosts whose kernels take frames by vxlan: where, as `address:port`.
+/// Host label with the `address:port` at which the host's kernel receives VXLAN frames.
 pub const VXLAN_LABEL: &str = "berth.vxlan";
-/// Label of clusters whose published ports are served by the container's host alone; its value is
+/// Label of clusters in which only a container's own host serves its published ports. The value is
 /// [`crate::volume::KNOWN`].
 pub const PORTS_WHERE_IT_RUNS: &str = "berth.ports-where-it-runs";
-/// Name of the network of containers that name none. Each endpoint has it from the first container on.
+/// Name of the default network, for containers that specify none. Each endpoint gets this network
+/// with its first container.
 pub const DEFAULT_NETWORK: &str = "bridge";
-/// What fits between hosts that reach each other over IPv4, by links that carry 1,500 bytes; the
-/// most that a network may have. Over IPv6 20 bytes less fit, and a full frame goes in two pieces.
+/// The maximum MTU of a network: the payload that fits after encapsulation over IPv4 on 1,500-byte
+/// links. Over IPv6, 20 fewer bytes fit, so a full-size frame is sent in two parts.
 pub const MTU: u16 = 1400;
 /// The MTU of container networks, whose frames are not encapsulated.
 pub const EXTERNAL_MTU: u16 = 1500;
-/// Numbers of networks lie below it: a vxlan has 24 bits for them. 0 is none.
+/// Exclusive upper bound of network numbers, because a VXLAN ID has 24 bits. 0 is not a valid
+/// number.
 pub const NUMBERS: u32 = 1 << 24;
-/// Most of one container VM.
+/// Maximum number of NICs per container VM.
 pub const NICS_MAX: usize = 16;
-/// Of every network's gateway, on every host. No address gives it to a NIC.
+/// The MAC address of every network's gateway, on every host. No NIC derives this MAC from its IP
+/// address.
 pub const GATEWAY_MAC: [u8; 6] = [0x02, 0x42, 0xff, 0xff, 0xff, 0xff];
-/// Subnets that are cut into networks, and the prefix of each: Docker's, then 32,768 small ones.
+/// Address pools from which subnets are allocated, each with the prefix length of those subnets:
+/// Docker's default pools, then 32,768 small subnets.
 pub const POOLS: [(Subnet, u8); 3] = [
     (Subnet { address: Ipv4Addr::new(172, 16, 0, 0), prefix: 12 }, 16),
     (Subnet { address: Ipv4Addr::new(192, 168, 0, 0), prefix: 16 }, 20),
@@ -72,25 +77,25 @@ pub struct Network {
     pub name: String,
     pub subnet: Subnet,
     pub gateway: Ipv4Addr,
-    /// Addresses are drawn from it; the subnet, if the client says nothing.
+    /// The range from which addresses are allocated. Defaults to the whole subnet.
     pub range: Subnet,
-    /// Never drawn, by what the client calls them.
+    /// Addresses that are never allocated, by the client's name for each.
     pub reserved: BTreeMap<String, Ipv4Addr>,
-    /// Its gateway resolves names, and nothing goes out or comes in.
+    /// An internal network has no traffic to or from the outside. Its gateway still resolves names.
     pub internal: bool,
     pub mtu: u16,
-    /// The client named the subnet: only then may it name addresses.
+    /// Whether the client specified the subnet. Only then may clients request static addresses.
     pub planned: bool,
-    /// As the client gave them, for inspect. One counts here: see [`KeptAddresses`].
+    /// The client's options, for inspect. Only [`KeptAddresses::OPTION`] has an effect here.
     pub options: BTreeMap<String, String>,
     pub meta: Meta,
-    /// Unique in the cell, for names of interfaces and as the id of its vxlan.
+    /// A number that is unique in the cell, used in interface names and as the VXLAN ID.
     pub number: u32,
-    /// Of NICs that have none of their own.
+    /// The default trust level, for NICs without their own.
     pub trust: Trust,
-    /// Each NIC's IPv6 address ends with its IPv4 address.
+    /// The IPv6 subnet. Each NIC's IPv6 address ends with its IPv4 address.
     pub subnet6: Option<Subnet6>,
-    /// `Some` makes it a container network.
+    /// The external network's settings. `Some` makes this a container network.
     pub outer: Option<ExternalNetwork>,
 }
 
@@ -127,81 +132,87 @@ pub enum Trust {
 /// The settings of an external network on which container VMs have their own addresses.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExternalNetwork {
-    /// As configurations of hosts name it, see [`crate::Supply`].
+    /// The name of the external network in the hosts' configuration. See [`crate::Supply`].
     pub uplink: String,
-    /// Addresses come from a server there; else from the network's range.
+    /// Whether addresses come from a DHCP server on the external network, instead of from the
+    /// network's range.
     pub dhcp: bool,
-    /// Whom containers ask for names that are on no network with a gateway of ours.
+    /// The DNS servers for containers that are on no network with a berth gateway.
     pub dns: Vec<IpAddr>,
 }
 
-/// Bytes a second, seen from the guest; 0 is no limit.
+/// Bandwidth limits in bytes per second, with directions as seen from the guest. 0 means no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rates {
     pub out: u64,
     pub into: u64,
 }
 
-/// What a container VM has of networks and ports.
+/// A container VM's NICs and published ports.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attachments {
     pub nics: Vec<Nic>,
     pub ports: Vec<PublishedPort>,
-    /// What its demand names of [`crate::Supply::networks`] for the sake of its NICs alone. Found by the
-    /// fleet.
+    /// The entries of [`crate::Supply::networks`] that are in the VM's demand only because of its
+    /// NICs. Computed by the fleet.
     pub uplinks: BTreeSet<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Nic {
     pub network: NetworkId,
-    /// `UNSPECIFIED` in a command: one is drawn. It stays so where a server gives addresses, until
-    /// that has.
+    /// In a command, `UNSPECIFIED` requests an allocated address. On a DHCP network, the address
+    /// stays `UNSPECIFIED` until the server grants a lease.
     pub address: Ipv4Addr,
-    /// The client named the address. Others may name it too: it is held only from a start to the end
-    /// of that run. Not so with [`KeptAddresses::All`].
+    /// Whether the client requested this static address. The address is then held only while the
+    /// container runs, so other containers may request it too, unless the network uses
+    /// [`KeptAddresses::All`].
     pub fixed: bool,
-    /// Zeros in a command: `02:42` and the address.
+    /// In a command, all zeros request the default MAC: `02:42` followed by the IPv4 address.
     pub mac: [u8; 6],
-    /// `eth<slot>`, and its tag; 0 has none. Drawn: the least that is free.
+    /// The interface is `eth<slot>`, and the slot is its VLAN tag. Slot 0 is untagged. The lowest
+    /// free slot is allocated.
     pub slot: u8,
     pub aliases: Vec<String>,
-    /// What this container alone calls others.
+    /// Aliases for other containers that only this container sees (`--link`).
     pub links: Vec<(String, LinkTarget)>,
-    /// The highest has the default route; then the least name of network.
+    /// The NIC with the highest priority gets the default route. On a tie, the network whose name
+    /// sorts first wins.
     pub priority: i32,
-    /// Only in what nodes are told.
+    /// The network's record. Set only in the assignments that are sent to nodes.
     pub found: Option<Arc<Network>>,
     pub rates: Rates,
-    /// Instead of its network's.
+    /// Overrides the network's trust level.
     pub trust: Option<Trust>,
 }
 
 /// The target of a container link.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LinkTarget {
-    /// This one and no successor, as on networks where nobody has a name.
+    /// This specific container, and no later container with its name. Used on networks without name
+    /// resolution.
     Container(ContainerId),
     /// The container that has this name on the network at the time of the lookup.
     Named(String),
 }
 
-/// Its text is that of `docker ps`: `0.0.0.0:8080->80/tcp`.
+/// A published port. It is displayed as in `docker ps`: `0.0.0.0:8080->80/tcp`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PublishedPort {
     pub protocol: Protocol,
-    /// In the container.
+    /// The port in the container.
     pub port: u16,
-    /// At hosts; `UNSPECIFIED` for all addresses.
+    /// The host address to listen on. `UNSPECIFIED` means all addresses.
     pub address: Ipv4Addr,
-    /// One of these is taken at each start; `(0, 0)` for any from 32,768 to 60,999.
+    /// The range from which a host port is allocated at each start. `(0, 0)` means 32,768 to
+    /// 60,999.
     pub among: (u16, u16),
-    /// Which one; 0 before the first start. If its way out is a container network, it is a port of
-    /// the container's own address there, and none of hosts.
+    /// The allocated port, or 0 before the first start. If the container's default route is on a
+    /// container network, this is a port on the container's own address there, and not on hosts.
     pub taken: u16,
 }
 
-/// In this order those that exclude each other are neighbours.
+/// A port on the hosts. The field order makes conflicting ports adjacent when sorted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct HostPort {
     pub protocol: Protocol,
@@ -216,22 +227,22 @@ pub enum Protocol {
 }
 
 impl Network {
-    /// Whether it is the one of containers that name none.
+    /// Whether this is the endpoint's default network.
     pub fn is_default(&self) -> bool {
         self.name == DEFAULT_NETWORK
     }
 
-    /// What is enforced for this NIC on it.
+    /// Returns the effective trust level of `nic` on this network.
     pub fn trust_of(&self, nic: &Nic) -> Trust {
         nic.trust.unwrap_or(self.trust)
     }
 
-    /// How much text there is in it.
+    /// Estimates the encoded size of the variable-length fields.
     pub fn text_bytes(&self) -> usize {
         let pairs = self.options.iter().chain(&self.meta.labels);
         let texts = pairs.flat_map(|(name, value)| [name, value]).chain(self.reserved.keys());
         let outer = self.outer.iter().map(|outer| outer.uplink.len() + 24 * outer.dns.len());
-        // Each has its length before it, and some an address behind them.
+        // Add 8 bytes per string, for its length prefix and any address that follows it.
         texts.map(|text| text.len() + 8).chain(outer).sum()
     }
 }
@@ -250,7 +261,7 @@ impl Trust {
         }
     }
 
-    /// Whether a container of this level may begin to speak with the outside.
+    /// Whether this level allows outbound connections to the outside.
     pub const fn goes_out(self) -> bool {
         match self {
             Trust::Closed | Trust::Peers => false,
@@ -260,7 +271,7 @@ impl Trust {
 }
 
 impl Nic {
-    /// How much text there is in it, without its network's.
+    /// Estimates the encoded size of the variable-length fields, excluding the network's.
     pub fn text_bytes(&self) -> usize {
         let aliases = self.aliases.iter().map(|alias| alias.len() + 8);
         let links = self.links.iter().map(|(alias, linked)| match linked {
@@ -272,15 +283,15 @@ impl Nic {
 }
 
 impl Attachments {
-    /// How much text there is in it, that of its networks as well.
+    /// Estimates the encoded size of the variable-length fields, including the networks'.
     pub fn text_bytes(&self) -> usize {
         let found = self.nics.iter().filter_map(|nic| nic.found.as_deref());
         let networks: usize = found.map(Network::text_bytes).sum();
         networks + self.nics.iter().map(Nic::text_bytes).sum::<usize>()
     }
 
-    /// Has the default route, and published ports lead to it: none if all its networks are internal. Needs
-    /// `found`.
+    /// Returns the NIC that has the default route and receives published ports, or `None` if all
+    /// networks are internal. Requires [`Nic::found`] to be set.
     pub fn way_out(&self) -> Option<&Nic> {
         let outward = self.nics.iter().filter_map(|nic| {
             let network = nic.found.as_deref().filter(|network| !network.internal)?;
@@ -294,7 +305,7 @@ impl Attachments {
     }
 }
 
-/// That of a NIC whose client names none.
+/// Returns the default MAC address of a NIC with this IPv4 address.
 pub fn mac_of(address: Ipv4Addr) -> [u8; 6] {
     let [a, b, c, d] = address.octets();
     [0x02, 0x42, a, b, c, d]

@@ -1,17 +1,19 @@
-//! Sizes, rates and durations as people type them, and users' text as it is safe to print.
+//! Parses human-readable sizes, rates and durations, and escapes user text for safe printing.
 //!
-//! A quantity is a decimal number, optional spaces and a unit. Results are rounded down to a byte or a
-//! nanosecond. What a bare number means is up to the caller.
+//! A quantity is a decimal number, optional spaces and a unit. Results are rounded down to a byte
+//! or a nanosecond. The caller chooses the unit of a bare number.
 
 use crate::units::Bytes;
 use std::time::Duration;
 
-/// `2 GiB`, `512Mi`, `1.5g`, `10GB`. Units are powers of 1,024 in any letter case, as in Docker.
+/// Parses a size such as `2 GiB`, `512Mi`, `1.5g` or `10GB`. As in Docker, units are
+/// case-insensitive powers of 1,024.
 pub fn size(text: &str, bare: Bytes) -> Option<Bytes> {
     bytes(text, 1024, bare.0).map(Bytes)
 }
 
-/// Bytes a second: as [`size`], but `k`, `M` and `G` without an `i` are powers of 1,000. `/s` may follow.
+/// Parses a rate in bytes per second. Like [`size`], but `k`, `M` and `G` without an `i` are powers
+/// of 1,000. `/s` may follow.
 pub fn rate(text: &str) -> Option<u64> {
     bytes(text.strip_suffix("/s").unwrap_or(text), 1000, 1)
 }
@@ -30,7 +32,8 @@ fn bytes(text: &str, base: u64, bare: u64) -> Option<u64> {
 }
 
 const SECOND: u64 = 1_000_000_000;
-/// Nanoseconds of each unit. Case matters: `M` could mean months.
+/// Time units and their lengths in nanoseconds. Units are case-sensitive, because `M` could mean
+/// months.
 const TIME_UNITS: [(&[&str], u64); 6] = [
     (&["ms"], SECOND / 1000),
     (&["s", "sec", "second", "seconds"], SECOND),
@@ -40,7 +43,7 @@ const TIME_UNITS: [(&[&str], u64); 6] = [
     (&["w", "week", "weeks"], 7 * 86_400 * SECOND),
 ];
 
-/// `90s`, `1h30m`, `1.5h`, `6.10 s`, `2 days`.
+/// Parses a duration such as `90s`, `1h30m`, `1.5h`, `6.10 s` or `2 days`.
 pub fn duration(text: &str, bare: Duration) -> Option<Duration> {
     let mut rest = text.trim();
     if let (number, "") = split_number(rest) {
@@ -63,7 +66,7 @@ fn split_number(text: &str) -> (&str, &str) {
     (&text[..end], text[end..].trim_start())
 }
 
-/// A decimal `number` times `unit`, exactly.
+/// Multiplies the decimal `number` by `unit`, without floating-point error.
 fn scaled(number: &str, unit: u64) -> Option<u64> {
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     let digits: u128 = format!("{whole}{fraction}").parse().ok()?;

@@ -112,7 +112,7 @@ pub enum Rejection {
          volume cancel {volume}`"
     )]
     VolumeBusy { volume: String, work: String },
-    // Clients look for the beginnings of these, which are Docker's.
+    // These errors begin with Docker's texts, which clients match on.
     #[error("network {0} not found")]
     NoSuchNetwork(String),
     #[error("Pool overlaps with other one on this address space: {subnet} with network {network}")]
@@ -137,27 +137,27 @@ pub enum Rejection {
     Migrating { container: String, what: String },
 }
 
-/// What a quota limits.
+/// The resource that a quota limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum QuotaKind {
-    /// Thousandths of a CPU.
+    /// Measured in thousandths of a CPU.
     Cpu,
-    /// Bytes.
+    /// Measured in bytes.
     Memory,
-    /// Bytes.
+    /// Measured in bytes.
     Disk,
     Containers,
-    /// Bytes of an endpoint's volumes in one of its stores.
+    /// Total bytes of an endpoint's volumes in one volume store.
     VolumeStore,
     Images,
-    /// Bytes of an endpoint's images.
+    /// Total bytes of an endpoint's images.
     ImageBytes,
     Networks,
 }
 
 impl QuotaKind {
-    /// So much of it, with its unit: `1.5 GiB`.
+    /// Formats an amount with its unit: `1.5 GiB`.
     pub fn amount(self, amount: u64) -> String {
         match self {
             QuotaKind::Cpu => MilliCpus(amount).to_string(),
@@ -169,7 +169,7 @@ impl QuotaKind {
         }
     }
 
-    /// The same, with what it is of: `1.5 GiB of memory`.
+    /// Formats an amount with its unit and resource: `1.5 GiB of memory`.
     pub fn limit(self, amount: u64) -> String {
         let amount = self.amount(amount);
         match self {

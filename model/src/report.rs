@@ -9,64 +9,70 @@ use crate::units::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::net::Ipv4Addr;
 
-/// Facts of one node, in order. Sent again until acknowledged, so each must be harmless twice.
+/// An ordered batch of one node's facts. Reports are resent until acknowledged, so each fact must
+/// be idempotent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
-    /// Number of the last fact in `facts`, counted from 1 for each start of the node process.
+    /// Sequence number of the last fact in `facts`. Numbering restarts at 1 with each start of the
+    /// node process.
     pub last: u64,
     pub facts: Vec<Fact>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Fact {
-    /// The container's process runs. `started_at` is the host's clock.
+    /// The container's process is running. `started_at` is by the host's clock.
     VmStarted { container: ContainerId, epoch: Epoch, started_at: Timestamp },
-    /// The run is over, and with it what it held on the host.
+    /// The run has ended, and has released its resources on the host.
     VmExited { container: ContainerId, epoch: Epoch, exit: Exit, finished_at: Timestamp },
-    /// The process never ran; nothing of the run is left on the host.
+    /// The process failed to start, and the run has been cleaned up on the host.
     VmStartFailed { container: ContainerId, epoch: Epoch, exit: Exit, finished_at: Timestamp },
-    /// Nothing of the container VM runs here, and its directory is gone from its datastore.
+    /// The container VM is not running on this host, and its directory has been deleted from its
+    /// datastore.
     Discarded { container: ContainerId },
     /// A roll call response: this VM runs on the host, whether or not the fleet has a record of it.
     VmFound(Box<FoundVm>),
-    /// The roll call is answered: what was found since it began is all that runs here.
+    /// The node's roll call response is complete: the preceding `VmFound` facts list all VMs on the
+    /// host.
     RollAnswered,
-    /// The container's health check says otherwise than before.
+    /// The container's health status has changed.
     VmChecked { container: ContainerId, epoch: Epoch, health: Health },
-    /// A process beside the container's main one has ended. Only told, so once is enough.
+    /// An exec process has exited. The fact is only informational, so it is sent once.
     ExecEnded { container: ContainerId, exec: ExecId, code: i32 },
     /// An external DHCP server leased an address to the run's NIC on this network.
     NicLeased { container: ContainerId, epoch: Epoch, network: NetworkId, address: Ipv4Addr },
-    /// The run is the target's now. Either node tells it, the target before anything else of that run.
+    /// The migration has completed, and the target owns the run. Either node may report this. The
+    /// target does so before any other fact about the run.
     VmMoved { container: ContainerId, number: MigrationNumber, cost: MigrationCost },
-    /// The run is the source's still, and this migration will never change that. Either node tells it, the source
-    /// before the run's end.
+    /// The migration was aborted for good, and the source still owns the run. Either node may
+    /// report this. The source does so before it reports the run's exit.
     VmStayed { container: ContainerId, number: MigrationNumber, reason: String },
-    /// The source has come so far. Only told, so once is enough.
+    /// The source's migration progress. The fact is only informational, so it is sent once.
     VmMoving { container: ContainerId, number: MigrationNumber, progress: Progress },
 }
 
-/// A run that a node has, with all that a cell which forgot it needs to take it back.
+/// A run on a node, with everything that a restored cell needs to adopt it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FoundVm {
     pub container: ContainerId,
     pub epoch: Epoch,
-    /// Holds its directory.
+    /// The datastore that holds the VM's directory.
     pub datastore: DatastoreId,
-    /// By the host's clock; `None` while its process does not run yet.
+    /// The start time by the host's clock. `None` if the process has not started yet.
     pub started_at: Option<Timestamp>,
     pub run: RunOrder,
 }
 
 impl Report {
-    /// Facts that go together stay below this many bytes, unless it is one: a command has a bound.
+    /// Maximum total size of the facts in one report, because commands have a size limit. A single
+    /// fact may exceed it.
     pub const BYTES_MAX: usize = 256 << 10;
 }
 
 impl Fact {
-    /// About how many bytes it takes, never much less.
+    /// Estimates the encoded size of the fact, in bytes, without significantly underestimating it.
     pub fn bytes(&self) -> usize {
-        /// Ids, numbers and flags.
+        /// Allowance for IDs, numbers and flags.
         const SMALL: usize = 256;
         match self {
             Fact::VmStarted { .. }

@@ -1,7 +1,8 @@
-//! Revisions as clients see them: opaque strings that name a state of one cell's log.
+//! Revisions as clients see them: opaque strings that identify a state of one cell's log.
 //!
-//! Inside are cell, incarnation and index, with a checksum so that a cut or invented string is
-//! refused rather than misread. Clients only compare them for equality and hand them back.
+//! A revision encodes the cell, incarnation and log index. A checksum ensures that a truncated or
+//! invented string is refused rather than misread. Clients only compare revisions for equality and
+//! pass them back.
 
 use crate::ids::{CellId, Epoch};
 use crate::units::Timestamp;
@@ -9,9 +10,10 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
 
-/// Which life of a cell: from when it was founded, and higher each time that it is restored or recovered by
-/// force. Cells that the first release founded began with 0.
-/// Revisions of another incarnation are gone (410), never misread.
+/// The incarnation of a cell. It is set when the cell is created, and increases with each restore
+/// or forced recovery. Cells created by the first release started at 0.
+///
+/// A revision from another incarnation is refused with 410 Gone, and never misread.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -19,28 +21,29 @@ use std::str::FromStr;
 pub struct Incarnation(pub u32);
 
 impl Incarnation {
-    /// The one after this, begun at `now`: seconds since 1970, so that a cell which is restored
-    /// twice from one backup is not taken for the same.
+    /// Returns the next incarnation, which starts at `now`. The value is in seconds since 1970, so
+    /// that two restores from the same backup get different incarnations.
     pub fn next(self, now: Timestamp) -> Incarnation {
         let seconds = u32::try_from(now.0 / 1000).unwrap_or(u32::MAX);
         Incarnation(seconds.max(self.0.saturating_add(1)))
     }
 
-    /// The epoch of the next start of a container VM that is known to have had `held`.
+    /// Returns the epoch for the next start of a container VM whose last known epoch is `held`.
     ///
-    /// Starts that a restored cell forgot had epochs too, and their traces lie on datastores. None
-    /// starts a thousand times a second, so milliseconds since 1970 are above them all.
+    /// A restored cell has forgotten later starts, whose epochs are still recorded on datastores.
+    /// No VM starts a thousand times per second, so the milliseconds since 1970 exceed all of those
+    /// epochs.
     pub fn epoch_after(self, held: Epoch) -> Epoch {
         held.next().max(self.first_epoch())
     }
 
-    /// Epochs below it were given by earlier incarnations.
+    /// Returns the lowest epoch of this incarnation. Lower epochs belong to earlier incarnations.
     pub fn first_epoch(self) -> Epoch {
         Epoch(u64::from(self.0) * 1000)
     }
 }
 
-/// A state of one cell: everything up to `index` applied.
+/// The state of one cell after all log entries up to `index` are applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Revision {
     pub cell: CellId,
@@ -48,7 +51,7 @@ pub struct Revision {
     pub index: u64,
 }
 
-/// A text that no replica of berth gave out as a revision.
+/// Error for a string that is not a revision issued by a replica.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("`{0}` is not a revision; use one from an earlier response")]
 pub struct RevisionError(String);
@@ -68,9 +71,10 @@ impl Revision {
         [digest[0], digest[1]]
     }
 
-    /// Reads `text`, which must have been given out by `cell`.
+    /// Parses `text`, which must have been issued by `cell`.
     ///
-    /// The text holds only the first half of the cell's id: enough to tell cells apart.
+    /// The text contains only the first half of the cell's ID, which is enough to distinguish
+    /// cells.
     pub fn parse(text: &str, cell: CellId) -> Result<Revision, RevisionError> {
         let wrong = || RevisionError(text.chars().take(80).collect());
         let bytes: [u8; 22] =

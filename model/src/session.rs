@@ -2,8 +2,9 @@
 //!
 //! After TLS and Hello the node sends `Register`. A follower responds with `Redirect` and closes.
 //! The node then sends a heartbeat every second, and resends reports until they are acknowledged.
-//! The leader sends assignments. Leader and followers also send the addresses of the cell's
-//! schedulers, so a node finds schedulers that were added later.
+//! The leader sends assignments, which the node acknowledges with `Obeyed`. Leader and followers
+//! also send the addresses of the cell's schedulers, so a node finds schedulers that were added
+//! later.
 
 use crate::assignment::AssignmentUpdate;
 use crate::auth::certificate::Revocations;
@@ -19,7 +20,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-/// Versions of this protocol that this build speaks.
+/// The range of protocol versions that this build supports.
 pub const PROTOCOL_MIN: u16 = 3;
 pub const PROTOCOL_MAX: u16 = 3;
 
@@ -28,88 +29,93 @@ pub const MESSAGE_MAX: usize = 32 << 20;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FromNode {
-    /// The first message; its host id is the one in the node's certificate.
+    /// The first message. The host ID comes from the node's certificate. `held` is the generation
+    /// of the node's current assignment.
     Register {
         facts: Box<HostFacts>,
         held: Option<Generation>,
     },
-    /// Each second. Silence past the timer makes the host silent.
+    /// Sent every second. If heartbeats stop for the timeout, the leader marks the host as
+    /// unresponsive.
     Heartbeat {
         sequence: u64,
     },
-    /// The facts of the host changed.
+    /// The host's facts have changed.
     Facts(Box<HostFacts>),
-    /// Sent again after each new session until acknowledged.
+    /// Resent in each new session until it is acknowledged.
     Report(Report),
     Obeyed {
         generation: Generation,
     },
-    /// The update did not fit; the whole is wanted.
+    /// An assignment update did not apply, so the node requests the full assignment.
     WholeWanted {
         reason: String,
     },
-    /// What it reads in the leases that it watches. Only to a leader that has sent a `Watch`.
+    /// The node's observations of the leases that it watches. Sent only to a leader that has sent a
+    /// `Watch`.
     Sightings(Vec<LeaseObservation>),
-    /// What each container VM that runs was measured to use. Only to a leader that has sent a `Watch`.
+    /// The measured resource usage of each running container VM. Sent only to a leader that has
+    /// sent a `Watch`.
     Usage(Vec<(ContainerId, Resources)>),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FromScheduler {
-    /// The node is registered; silence is counted from now.
+    /// The node is registered, and its heartbeat timeout has started.
     Welcome {
         cell: CellId,
         incarnation: Incarnation,
         silent_after_ms: u64,
     },
-    /// Ask the leader instead, if one is known.
+    /// This replica is not the leader. `leader` is the current leader, if known.
     Redirect {
         leader: Option<u64>,
     },
-    /// The registration cannot stand (no such cluster, name taken); the node tries again later.
+    /// The registration was refused, for example for an unknown cluster or a duplicate name. The
+    /// node retries later.
     Refused {
         reason: String,
     },
     Assignment(Box<AssignmentUpdate>),
-    /// Answers each heartbeat. A node that misses answers looks for a leader before it counts as
-    /// silent itself.
+    /// Acknowledges a heartbeat. A node that misses acknowledgements searches for a leader before
+    /// its own heartbeat timeout expires.
     Heard {
         sequence: u64,
     },
-    /// Everything up to `last` is in the log.
+    /// Acknowledges that all facts up to `last` are in the log.
     ReportKept {
         last: u64,
     },
-    /// Before a redirect, after a welcome, and when it changed.
+    /// The cell's schedulers. Sent before a `Redirect`, after a `Welcome`, and on every change.
     Schedulers(Schedulers),
-    /// Who is on the networks of the host's container VMs, told before the assignment that needs it. Only to
-    /// hosts with [`crate::network::NETWORKS_LABEL`].
+    /// The members of the networks of the host's container VMs. Sent before the assignment that
+    /// needs them, and only to hosts with [`crate::network::NETWORKS_LABEL`].
     Directory(Box<DirectoryUpdate>),
-    /// Only to hosts with [`crate::availability::FENCES_LABEL`].
+    /// Lease instructions. Sent only to hosts with [`crate::availability::FENCES_LABEL`].
     Watch(Box<LeaseWatch>),
 }
 
-/// Where nodes reach the schedulers of a cell, and whom they let in no longer, as one state of it has
-/// it.
+/// The addresses of a cell's schedulers and its certificate revocations, as of one log index.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Schedulers {
     pub cell: CellId,
     pub incarnation: Incarnation,
-    /// Index of that state.
+    /// The log index at which this information was current.
     pub as_of: u64,
-    /// By replica; those that left are not in it.
+    /// Addresses by replica ID. Removed replicas are not listed.
     pub addresses: BTreeMap<u64, SocketAddr>,
-    /// Whose certificates count no longer.
+    /// The cell's certificate revocations.
     pub revoked: Arc<Revocations>,
 }
 
 impl Schedulers {
-    /// Whether a node that was told `told` knows all this.
+    /// Whether the addresses and revocations equal those in `sent`, so that a node needs no update.
     pub fn says_no_more_than(&self, told: &Schedulers) -> bool {
         (&self.addresses, &self.revoked) == (&told.addresses, &told.revoked)
     }
 
-    /// Whether this is to be believed after `held`. A leader of the past may still tell its own.
+    /// Whether this information should replace `held`. A deposed leader may still send stale
+    /// information.
     pub fn follows(&self, held: &Schedulers) -> bool {
         self.cell != held.cell || (self.incarnation, self.as_of) >= (held.incarnation, held.as_of)
     }

@@ -18,14 +18,15 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
-/// The volume option. Its name is case-insensitive.
+/// The volume option that makes a volume shared. The name is case-insensitive.
 pub const SHARED_OPTION: &str = "Shared";
-/// Label of hosts whose nodes support shared volumes. Its value is [`crate::volume::KNOWN`].
+/// Label of hosts whose nodes support shared volumes. The value is [`crate::volume::KNOWN`].
 pub const SHARED_VOLUMES_LABEL: &str = "berth.shared-volumes";
-/// Label of a file server. Its value is the volume's name.
+/// Label of a file server. The value is the volume's name.
 pub const FILE_SERVER_LABEL: &str = "berth.file-server";
 
-/// The subnet of every storage network. Guests keep each in its own network namespace.
+/// The subnet of every storage network. Guests keep each storage network in its own network
+/// namespace.
 pub const SUBNET: Subnet = Subnet { address: Ipv4Addr::new(198, 18, 0, 0), prefix: 21 };
 pub const GATEWAY: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 1);
 pub const SERVER: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 2);
@@ -36,8 +37,8 @@ pub const READERS: Subnet = Subnet { address: Ipv4Addr::new(198, 18, 4, 0), pref
 /// The volume's directory in the file server's export.
 pub const DIRECTORY: &str = "volume";
 
-/// The ID of a storage network is the volume's ID and this suffix. Switches tell networks apart by
-/// their first 16 bytes.
+/// The ID of a storage network is the volume's ID followed by this suffix. Switches distinguish
+/// networks by the first 16 bytes of their IDs.
 const NETWORK_SUFFIX: [u8; 16] = *b" storage network";
 
 /// A container VM's NIC on the storage network of a volume.
@@ -53,7 +54,8 @@ impl StorageLink {
         self.address != SERVER
     }
 
-    /// It differs between volumes, because a host's kernel may see several storage networks on one bridge.
+    /// Returns the NIC's MAC address. It differs between volumes, because a host's kernel may see
+    /// several storage networks on one bridge.
     pub fn mac(&self, volume: VolumeId) -> [u8; 6] {
         let ([a, b, c, ..], [.., high, low]) = (*volume.as_bytes(), self.address.octets());
         [0x06, a, b, c, high, low]
@@ -77,7 +79,8 @@ impl StorageLink {
 }
 
 impl ImageId {
-    /// The image of a file server, which runs only the guest agent. It has no record and no files.
+    /// The placeholder image of a file server, which runs only the guest agent. This image has no
+    /// record and no files.
     pub const NONE: ImageId = ImageId::from_bytes([0; 32]);
 }
 
@@ -104,13 +107,14 @@ pub fn has_shared_option(options: &BTreeMap<String, String>) -> bool {
 }
 
 impl Volume {
-    /// Whether containers mount it through a file server. An NFS volume needs none.
+    /// Whether containers mount the volume through a file server. An NFS volume needs no file
+    /// server.
     pub fn is_shared(&self) -> bool {
         self.datastore().is_some() && has_shared_option(&self.options)
     }
 }
 
-/// Where a shared volume is for the clients of its file server.
+/// Returns the NFS location at which clients mount a shared volume from its file server.
 pub fn client_place() -> VolumePlace {
     let export = NfsExport { server: SERVER, path: "/".to_owned(), uid: 0, gid: 0, minor: 2 };
     VolumePlace::Nfs { export, directory: DIRECTORY.to_owned() }
@@ -136,7 +140,7 @@ impl ContainerSpec {
         storage_links(&self.volumes).into_iter().map(|(volume, link)| link.nic(volume))
     }
 
-    /// The volumes that it mounts through their file servers.
+    /// Returns the volumes that the container mounts through file servers.
     pub fn shared_volumes(&self) -> impl Iterator<Item = VolumeId> + use<> {
         let links = storage_links(&self.volumes).into_iter();
         links.filter(|(_, link)| link.is_client()).map(|(volume, _)| volume)

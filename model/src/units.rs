@@ -1,4 +1,4 @@
-//! Quantities with their unit in the type. All are whole numbers: apply knows no floats.
+//! Quantities with their unit in the type. All are integers, because apply uses no floating point.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -18,14 +18,15 @@ macro_rules! quantity {
         impl $name {
             pub const ZERO: $name = $name(0);
 
-            /// What is left, or zero where more is taken than there is.
+            /// Subtracts `other`, saturating at zero.
             pub fn saturating_sub(self, other: Self) -> Self {
                 Self(self.0.saturating_sub(other.0))
             }
 
-            /// This quantity times `permille` over a thousand, rounded down.
+            /// Multiplies the quantity by `permille` / 1,000, rounding down.
             pub fn permille(self, permille: Permille) -> Self {
-                // Nearly always small enough for the division that costs a tenth.
+                // Fast path: the product nearly always fits in 64 bits, where division costs a
+                // tenth as much.
                 if let Some(scaled) = self.0.checked_mul(u64::from(permille.0)) {
                     return Self(scaled / 1000);
                 }
@@ -47,7 +48,8 @@ macro_rules! quantity {
         }
         impl Sub for $name {
             type Output = Self;
-            /// Taking more than there is means that a sum kept beside the parts went wrong.
+            /// Panics on underflow, which would mean that a cached total is inconsistent with its
+            /// parts.
             fn sub(self, other: Self) -> Self {
                 Self(self.0.checked_sub(other.0).expect("a sum is never below one of its parts"))
             }
@@ -70,7 +72,7 @@ quantity!(
     Bytes
 );
 quantity!(
-    /// Thousandths of a CPU: 1,000 is one hardware thread's whole time.
+    /// Thousandths of a CPU. 1,000 is the full time of one hardware thread.
     MilliCpus
 );
 
@@ -89,15 +91,16 @@ impl Bytes {
         self.0.div_ceil(1 << 20)
     }
 
-    /// So much more that its text says no less than it is: what is needed, or is to be given up,
-    /// must not be told too small.
+    /// Rounds up to the precision of the displayed form. Use this for required amounts and
+    /// suggested reductions, which must never be displayed too small.
     pub fn rounded_up(self) -> Bytes {
         let size = 1_u128 << (10 * self.unit());
         let tenths = (u128::from(self.0) * 10).div_ceil(size);
         u64::try_from(tenths * size / 10).map_or(self, Bytes)
     }
 
-    /// The largest that there is one of: 0 for bytes, 1 for KiB.
+    /// Returns the index of the largest unit that does not exceed the value: 0 for bytes, 1 for
+    /// KiB.
     const fn unit(self) -> usize {
         let mut unit = 0;
         while unit + 1 < UNITS.len() && self.0 >= 1 << (10 * (unit + 1)) {
@@ -110,12 +113,13 @@ impl Bytes {
 const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
 
 impl fmt::Display for Bytes {
-    /// Binary units with one decimal, as operators write them: `1.5 GiB`.
+    /// Formats with binary units and at most one decimal: `1.5 GiB`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let unit = self.unit();
         let size = 1_u64 << (10 * unit);
         let whole = self.0 / size;
-        // A tenth of a unit is no whole number of bytes; less than one missing is none.
+        // A tenth of a unit is not a whole number of bytes, so tolerate a shortfall of less than
+        // one byte.
         let tenth = ((self.0 % size + 1) * 10 - 1) / size;
         if unit == 0 || tenth == 0 {
             write!(f, "{whole} {}", UNITS[unit])
@@ -129,7 +133,7 @@ impl MilliCpus {
     pub const fn whole(cpus: u64) -> MilliCpus {
         MilliCpus(cpus * 1000)
     }
-    /// Virtual CPUs that carry this much: rounded up.
+    /// Returns the number of vCPUs needed for this amount, rounded up.
     pub const fn vcpus(self) -> u64 {
         self.0.div_ceil(1000)
     }
@@ -145,19 +149,19 @@ impl fmt::Display for MilliCpus {
     }
 }
 
-/// A ratio in thousandths: 1,000 is one, 2,500 is an overcommit of 2.5.
+/// A ratio in thousandths: 1,000 is 1.0, and 2,500 is 2.5.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Permille(pub u32);
 
-/// Milliseconds since 1970 UTC. In the fleet it is stamped by the leader and never goes back.
+/// Milliseconds since 1970 UTC. Timestamps in the fleet are set by the leader and never decrease.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 #[serde(transparent)]
 pub struct Timestamp(pub u64);
 
-/// What a host gives and a container VM takes, disk apart.
+/// An amount of CPU and memory, as a host provides or a container VM uses.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Resources {
     pub cpu: MilliCpus,
@@ -202,7 +206,8 @@ mod tests {
             assert_eq!(bytes.rounded_up().to_string(), told);
         }
         for tenths in 10..100 {
-            // As `1.1g` is read: a tenth of a unit is no whole number of bytes.
+            // The value that parsing `1.1g` yields: a tenth of a unit is rounded down to whole
+            // bytes.
             let written = Bytes(Bytes::gib(tenths).0 / 10);
             let told = match tenths % 10 {
                 0 => format!("{} GiB", tenths / 10),

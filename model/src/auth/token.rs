@@ -1,6 +1,6 @@
 //! Tokens: API access, and permission for machines to join the cell.
 //!
-//! A token consists of a public id and a secret of 256 random bits. The state stores only the
+//! A token consists of a public ID and a secret of 256 random bits. The state stores only the
 //! secret's digest, so neither the log nor a snapshot grants access. Digests are compared in
 //! constant time, and no `Debug` output shows a secret. The secret is not stretched: 256 random
 //! bits cannot be guessed, so one SHA-256 is enough.
@@ -50,29 +50,30 @@ impl Access {
     }
 }
 
-/// What a token is good for.
+/// The permission that a token grants.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Grant {
     Api(Access),
-    /// A certificate for each of so many new processes.
+    /// Lets new processes join the cell and obtain a certificate. `left` is the number of remaining
+    /// uses.
     Join {
         process: Joiner,
         left: u32,
     },
 }
 
-/// Which process a join token makes a certificate for.
+/// The kind of process for which a join token issues a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Joiner {
-    /// A node, of a host that nobody has seen yet.
+    /// The node of a host that is new to the cell.
     NewHost,
-    /// The node of this host, whose certificate was lost.
+    /// The node of this existing host, which has lost its certificate.
     Host(HostId),
-    /// The replica of this number.
+    /// The replica with this ID.
     Replica(u64),
 }
 
-/// As the state holds it.
+/// A token as stored in the replicated state, with only the digest of its secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Token {
     pub id: TokenId,
@@ -80,14 +81,15 @@ pub struct Token {
     pub name: String,
     pub grant: Grant,
     pub digest: Digest,
-    /// `None` lasts until it is revoked.
+    /// `None` means that the token is valid until revoked.
     pub expires_at: Option<Timestamp>,
-    /// `meta.endpoint` is whose objects it reaches; `SYSTEM` for those of the whole cell.
+    /// `meta.endpoint` is the endpoint whose objects the token may access, or `SYSTEM` for the
+    /// whole cell.
     pub meta: Meta,
 }
 
 impl Token {
-    /// Whether these are its id and secret, and its time is not over.
+    /// Whether `presented` matches the token's ID and secret, and the token has not expired.
     pub fn admits(&self, shown: &Credential, now: Timestamp) -> bool {
         let in_time = self.expires_at.is_none_or(|end| now < end);
         self.id == shown.id && self.digest.is_of(&shown.secret) && in_time
@@ -122,7 +124,8 @@ pub struct Credential {
     secret: [u8; 32],
 }
 
-/// A text that is no credential. It does not repeat the text, which may be a secret misspelt.
+/// Error for a string that is not a valid credential. It omits the input, which may be a mistyped
+/// secret.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid token; expected berth-<32 hex digits>-<64 hex digits>")]
 pub struct NoCredential;
@@ -130,7 +133,7 @@ pub struct NoCredential;
 const PREFIX: &str = "berth-";
 
 impl Credential {
-    /// A fresh one. `source` must be fit for keys.
+    /// Generates a new credential. `source` must be cryptographically secure.
     pub fn random(source: &mut impl rand::CryptoRng) -> Self {
         let id = TokenId::random(source);
         let mut secret = [0; 32];
@@ -142,12 +145,13 @@ impl Credential {
         self.id
     }
 
-    /// What the state may keep.
+    /// Returns the digest of the secret, which is safe to store in the replicated state.
     pub fn digest(&self) -> Digest {
         Digest::of(&self.secret)
     }
 
-    /// The whole text, secret included: for the one who is to have it, never for a log.
+    /// Returns the credential's text, including the secret. Give it only to the token's owner, and
+    /// never log it.
     pub fn reveal(&self) -> String {
         format!("{PREFIX}{}-{}", hex::encode(self.id.as_bytes()), hex::encode(self.secret))
     }
@@ -172,9 +176,10 @@ impl FromStr for Credential {
     }
 }
 
-/// What a new machine is given: the digest of the authority that it may trust, and a credential.
+/// The token with which a new machine joins the cell: the digest of the certificate authority to
+/// trust, and a credential.
 ///
-/// As text, `BERTH-1-<digest>-<id>-<secret>`, all in hex.
+/// As text, it is `BERTH-1-<digest>-<id>-<secret>`, all in hex.
 #[derive(Clone, Debug)]
 pub struct JoinToken {
     /// SHA-256 of the authority's certificate.
@@ -185,7 +190,7 @@ pub struct JoinToken {
 const JOIN_PREFIX: &str = "BERTH-1-";
 
 impl JoinToken {
-    /// The whole text, secret included.
+    /// Returns the token's text, including the secret.
     pub fn reveal(&self) -> String {
         let credential = self.credential.reveal();
         let shown = credential.trim_start_matches(PREFIX);
@@ -193,7 +198,8 @@ impl JoinToken {
     }
 }
 
-/// A text that is no join token. It does not repeat the text.
+/// Error for a string that is not a valid join token. It omits the input, which may contain a
+/// secret.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "invalid join token; create one with `berth token create --join node` (it starts with \

@@ -25,11 +25,11 @@ const DEPENDENCIES_MAX: usize = 16;
 const DELAY_SECONDS_MAX: u32 = 300;
 const TRIES_MAX: u32 = 100;
 
-/// The HA policy of one container VM.
+/// The HA policy of one container VM. `promise` is its HA guarantee.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HaPolicy {
     pub promise: Promise,
-    /// Whether it fails over. An auto-removed container does not: it ends with its host.
+    /// Whether the VM fails over. An auto-removed container does not: it ends when its host fails.
     pub fails_over: bool,
     /// A delta disk that is lost with its host may be replaced by an empty one.
     pub delta_is_expendable: bool,
@@ -38,13 +38,13 @@ pub struct HaPolicy {
     /// Containers that restart first, if they were lost too.
     pub after: Vec<Dependency>,
     pub restarts_unhealthy: bool,
-    /// Restarts on the same host before the restart policy tries another. `None` means 0. If
-    /// `relocations` is also `None`, placement chooses the host each time.
+    /// Number of restarts on the same host before the restart policy tries another host. `None`
+    /// means 0. If `relocations` is also `None`, placement chooses the host each time.
     pub restarts: Option<u32>,
-    /// Number of other hosts to try before it stays stopped. `None` means no limit.
+    /// Number of other hosts to try before the VM stays stopped. `None` means no limit.
     pub relocations: Option<u32>,
     pub mobility: Mobility,
-    /// Whether it migrates back to a host that its rules prefer when that host returns.
+    /// Whether the VM migrates back to a host that its rules prefer when that host returns.
     pub fails_back: bool,
 }
 
@@ -60,15 +60,15 @@ pub enum Promise {
 /// How a container VM leaves a drained or overloaded host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mobility {
-    /// While it runs.
+    /// By live migration.
     Live,
-    /// By a stop and a start.
+    /// By cold migration: a stop, then a start on another host.
     Cold,
-    /// Only when an operator names it.
+    /// Only when an operator explicitly moves this VM.
     Never,
 }
 
-/// Another container of the same endpoint.
+/// Another container of the same endpoint that must be ready first (`berth.ha.after`).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Dependency {
     pub name: String,
@@ -77,19 +77,21 @@ pub struct Dependency {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Readiness {
-    /// So many seconds after its process has started.
+    /// Ready this many seconds after the container's process has started.
     Started { seconds: u32 },
-    /// Its health check passes; of one without, as `Started`.
+    /// Ready once the container's health check passes. Without a health check, this acts like
+    /// `Started`.
     Healthy,
 }
 
 impl HaPolicy {
-    /// Invalid labels are ignored, because the container predates their meaning.
+    /// Returns the container's HA policy, or the defaults if a label is invalid. A container can
+    /// have invalid labels if it was created before they had a meaning.
     pub fn of(spec: &ContainerSpec) -> HaPolicy {
         HaPolicy::read(spec).unwrap_or_else(|_| HaPolicy::with_defaults(default_guarantee(spec)))
     }
 
-    /// Fails on the first unknown label or invalid value.
+    /// Parses the policy from the labels. Fails on the first unknown label or invalid value.
     pub fn read(spec: &ContainerSpec) -> Result<HaPolicy, Rejection> {
         let promise = match (spec.labels.get(LABEL).map(String::as_str), default_guarantee(spec)) {
             (Some("exactly-one"), _) => Promise::ExactlyOne,
@@ -115,8 +117,8 @@ impl HaPolicy {
         Ok(care)
     }
 
-    /// Whether `berth.ha.after` has a delay that is not written as `30s`. Before feature level 4, replicas and
-    /// nodes read no other form.
+    /// Whether `berth.ha.after` has a delay in a form other than plain seconds, such as `30s`.
+    /// Before feature level 4, replicas and nodes parse only that form.
     pub fn has_delay_in_other_units(spec: &ContainerSpec) -> bool {
         let is_old = |condition: &str| {
             matches!(condition, "started" | "healthy")
@@ -141,7 +143,7 @@ impl HaPolicy {
         }
     }
 
-    /// An error describes the accepted values.
+    /// Applies one `berth.ha.*` label. The error describes the accepted values.
     fn apply_label(&mut self, name: &str, value: &str) -> Result<(), &'static str> {
         let tries = || value.parse().ok().filter(|tries| *tries <= TRIES_MAX).ok_or("0 to 100");
         match (name, value) {
@@ -176,8 +178,8 @@ impl HaPolicy {
     }
 }
 
-/// Exactly-one if a second instance would do harm: it has a volume, or an address that others rely
-/// on.
+/// Returns exactly-one if a second instance would do harm, because the container has a volume or an
+/// address that others rely on.
 fn default_guarantee(spec: &ContainerSpec) -> Promise {
     let has_address = spec.network.attachments().is_some_and(|attachments| {
         !attachments.uplinks.is_empty() || attachments.nics.iter().any(|nic| nic.fixed)

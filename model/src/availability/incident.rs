@@ -1,5 +1,6 @@
 //! Incident records. Each covers one period in which a host was unresponsive or had lost
-//! datastores: the diagnosis, the actions taken, and their times.
+//! datastores: the diagnosis (`finding`), the affected VMs (`casualties`), the actions taken, and
+//! their times.
 
 use crate::ids::{ClusterId, ContainerId, DatastoreId, Epoch, HostId};
 use crate::revision::Incarnation;
@@ -10,25 +11,26 @@ use std::fmt;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Incident {
-    /// From 1, in the cell.
+    /// Sequence number within the cell, starting at 1.
     pub number: u64,
     pub host: HostId,
-    /// As it was then: the record outlives the host.
+    /// The host's name at the time of the incident. The record outlives the host.
     pub host_name: String,
     pub cluster: ClusterId,
-    /// When the host was called silent, or told of its loss.
+    /// When the host was declared unresponsive, or reported a lost datastore.
     pub began: Timestamp,
     pub finding: Finding,
     pub found_at: Timestamp,
     pub evidence: Vec<Evidence>,
-    /// The host is known to be off, by a fence command or an operator.
+    /// Set if a fence command or an operator has confirmed that the host is powered off.
     pub off: Option<Proof>,
-    /// The newest; it names all runs that are [`RecoveryState::Fenced`].
+    /// The latest fence. It covers all runs in the state [`RecoveryState::Fenced`].
     pub fence: Option<FenceNumber>,
     pub casualties: BTreeMap<ContainerId, AffectedVm>,
-    /// When the host was heard again, or removed; of a lost datastore, when nothing there waited for it any more.
+    /// When the host reconnected or was removed. For a lost datastore, when no run on the host
+    /// depended on that datastore any longer.
     pub ended: Option<Timestamp>,
-    /// What happened to the host, oldest first; the newest 64.
+    /// The last 64 milestones of the incident, oldest first.
     pub timeline: Vec<(Timestamp, Milestone)>,
 }
 
@@ -61,67 +63,69 @@ pub struct Evidence {
     pub lease: super::witness::LeaseStatus,
 }
 
-/// Names one fence among all that a cell ever ordered, in whatever incarnation.
+/// Uniquely identifies a fence across all incarnations of a cell.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct FenceNumber {
     pub incarnation: Incarnation,
-    /// From 1, in the incarnation.
+    /// Sequence number within the incarnation, starting at 1.
     pub count: u64,
 }
 
 /// The evidence that fenced runs have stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Proof {
-    /// The host's lease there had ended after the fence was written there. It holds for what has a disk on that
-    /// datastore, and for what is at-least-one.
+    /// The host's lease on this datastore expired after the fence was written to the datastore.
+    /// Valid for runs with a disk on that datastore, and for at-least-one runs.
     LeaseEnded(DatastoreId),
-    /// The host's keeper says that it ended them.
+    /// The host's keeper has confirmed that it stopped the fenced runs.
     Obeyed,
     /// The host's fence command succeeded.
     Command,
-    /// An operator says that the host is off.
+    /// An operator has confirmed that the host is powered off.
     Operator,
-    /// None but the time that has passed; it holds for what is at-least-one.
+    /// No evidence except the elapsed time. Valid only for at-least-one runs.
     Timer,
-    /// The host came back and told of the end itself.
+    /// The host reconnected and reported that the run had ended.
     Reported,
 }
 
-/// An affected VM: a run that was on the host when the host was fenced.
+/// A run that was on the host when the host was fenced. `fate` is its recovery state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AffectedVm {
-    /// As it was then.
+    /// The container's name at the time of the incident.
     pub name: String,
     pub epoch: Epoch,
-    /// How long it may take to stop by itself; 0 cuts its power.
+    /// Grace period for a clean stop. 0 powers the VM off immediately.
     pub grace_seconds: u32,
     pub fate: RecoveryState,
-    /// Since when that is so.
+    /// When the VM entered its current recovery state.
     pub since: Timestamp,
-    /// Once there is one, and when it came.
+    /// The proof that the run has stopped, and when that proof was obtained.
     pub proof: Option<(Proof, Timestamp)>,
-    /// Its delta was lost with the host, and replaced by an empty one.
+    /// Whether the delta disk was lost with the host and replaced by an empty disk.
     pub fresh_delta: bool,
-    /// It had been given up without proof and went on until then, by its host's clock.
+    /// Set if the run was failed over without proof but kept running. This is the time at which it
+    /// stopped, by its host's clock.
     pub overlapped_until: Option<Timestamp>,
-    /// When it was ordered to end.
+    /// When the run was ordered to stop.
     pub decided: Timestamp,
-    /// Its last start failed because a disk was locked.
+    /// Whether the VM's last start failed because a disk was locked.
     pub is_locked_out: bool,
 }
 
 /// The recovery state of an affected VM.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RecoveryState {
-    /// It is to end, and may still run.
+    /// The run has been ordered to stop, but may still be running.
     Fenced,
-    /// It has ended; the container VM waits for its turn.
+    /// The run has stopped, and the container VM is queued for a restart.
     Queued,
-    /// The container VM waits for a place, starts, or is tried again after so many starts that failed.
+    /// The container VM is waiting for placement, starting, or being retried. `failures` counts the
+    /// failed starts.
     Restarting { failures: u32 },
-    /// The container VM runs again.
+    /// The container VM is running again, on `host`.
     Restarted { host: HostId },
-    /// It has ended and is not started again: it was stopped or removed.
+    /// The run has stopped and is not restarted, because the container was stopped or removed.
     Ended,
 }
 
@@ -163,28 +167,28 @@ pub enum FailoverBlocker {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Milestone {
     Found(Finding),
-    /// So many runs more are to end.
+    /// This many additional runs were fenced.
     Fenced {
         runs: u32,
     },
-    /// So many have.
+    /// This many runs were proven to have stopped.
     Proved {
         proof: Proof,
         runs: u32,
     },
-    /// The last of them runs again, or stays down for good.
+    /// Every affected VM is running again or will stay stopped.
     Recovered,
     Returned,
     Removed,
     DatastoreLost(DatastoreId),
-    /// No run on the host has a disk on a datastore that it has lost.
+    /// No remaining run on the host has a disk on a lost datastore.
     Cleared,
-    /// The host that had lost a datastore is silent, which is another incident.
+    /// The host that had lost a datastore became unresponsive, which starts a new incident.
     FellSilent,
 }
 
 impl Finding {
-    /// As the API, metrics and logs name it.
+    /// Returns the name used in the API, metrics and logs.
     pub const fn name(self) -> &'static str {
         match self {
             Finding::Suspect => "suspect",
@@ -209,7 +213,7 @@ impl Finding {
 }
 
 impl Proof {
-    /// As the API, metrics and logs name it.
+    /// Returns the name used in the API, metrics and logs.
     pub const fn name(self) -> &'static str {
         match self {
             Proof::LeaseEnded(_) => "lease-ended",
@@ -223,7 +227,7 @@ impl Proof {
 }
 
 impl RecoveryState {
-    /// Whether more is to come of it.
+    /// Whether the recovery is still in progress.
     pub const fn is_open(self) -> bool {
         match self {
             RecoveryState::Fenced | RecoveryState::Queued | RecoveryState::Restarting { .. } => {
@@ -235,7 +239,7 @@ impl RecoveryState {
 }
 
 impl Evidence {
-    /// Whether a lease in this state is a reason for the diagnosis.
+    /// Whether the observed lease status supports the diagnosis `finding`.
     pub fn supports(&self, finding: Finding) -> bool {
         use super::witness::{HostConnectivity, LeaseStatus};
         let renewed = |says| self.lease == LeaseStatus::Renewed(says);
@@ -251,8 +255,9 @@ impl Evidence {
 }
 
 impl Incident {
-    /// The most severe diagnosis so far that can lead to a failover, and its time. The incident ends
-    /// with it, because a host that boots is seen as `AgentDown` before it reconnects.
+    /// Returns the most severe diagnosis so far that can lead to a failover, and its time. A closed
+    /// incident keeps this diagnosis instead of the latest, because a rebooting host is seen as
+    /// `AgentDown` before it reconnects.
     pub fn worst_finding(&self) -> Option<(Finding, Timestamp)> {
         [Finding::Dead, Finding::Isolated, Finding::Unheard].into_iter().find_map(|finding| {
             let mut milestones = self.timeline.iter().rev();
@@ -261,13 +266,13 @@ impl Incident {
         })
     }
 
-    /// Whether the host is still silent, or one of its container VMs still on its way.
+    /// Whether the host is still unresponsive, or any affected VM is still being recovered.
     pub fn is_open(&self) -> bool {
         self.ended.is_none() || self.casualties.values().any(|casualty| casualty.fate.is_open())
     }
 }
 
-/// Fit for the name of a file.
+/// The format is safe to use in a file name.
 impl fmt::Display for FenceNumber {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}-{}", self.incarnation.0, self.count)

@@ -9,23 +9,26 @@
 
 use std::collections::BTreeMap;
 
-/// Stands in the error of a start that failed on the lock of a disk.
+/// Substring of the error message of a start that failed because a disk was locked.
 pub const DISK_IS_LOCKED: &str = "is in use by another process";
 
 const HOLD_LABEL: &str = "berth.locks.";
-/// The prefix of a host label with a measured retention of locks. The datastore's name follows.
+/// Prefix of the host label that records the measured lock retention. The datastore's name follows
+/// it.
 pub const RETENTION_LABEL: &str = "berth.lock-retention.";
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Locks {
-    /// Whether one host meets the lock of another; `None` until two that live have tried.
+    /// Whether a lock taken by one host excludes another host. `None` until two live hosts have
+    /// tested it.
     pub hold: Option<bool>,
-    /// The longest that the lock of a lost host was kept; `None` until one was lost.
+    /// The longest time that the datastore kept a lost host's lock. `None` until a host has been
+    /// lost.
     pub retention_seconds: Option<u32>,
 }
 
 impl Locks {
-    /// What the labels of a host say of the datastore of this name.
+    /// Reads the test results for `datastore` from a host's labels.
     pub fn told(labels: &BTreeMap<String, String>, datastore: &str) -> Locks {
         let label = |prefix| labels.get(&format!("{prefix}{datastore}"));
         Locks {
@@ -43,7 +46,7 @@ impl Locks {
         }
     }
 
-    /// Of what two hosts found, the worse.
+    /// Combines the results of two hosts, keeping the worse value of each field.
     pub fn and(self, other: Locks) -> Locks {
         Locks {
             hold: self.hold.into_iter().chain(other.hold).min(),
@@ -55,7 +58,7 @@ impl Locks {
         self.hold == Some(false)
     }
 
-    /// As labels and the API say whether they hold.
+    /// Returns `hold` or `broken`, as used in labels and the API.
     pub fn name(self) -> Option<&'static str> {
         self.hold.map(hold_name)
     }

@@ -34,5 +34,6 @@ pub use crate::compat::in_availability::*;
 pub const FENCES_LABEL: &str = "berth.fences";
 /// A watchdog resets the host if its keeper fails.
 pub const FENCES_STRONG: &str = "strong";
-/// If its keeper fails while container VMs go on, only the locks on their disks keep second ones from running.
+/// The host has no watchdog. If its keeper fails while container VMs keep running, only the disk
+/// locks prevent a second run.
 pub const FENCES_WEAK: &str = "weak";

@@ -16,16 +16,16 @@ pub struct AvailabilityPolicy {
     /// Seconds before at-least-one VMs fail over from an unresponsive host whose leases are
     /// unreadable. `lease_seconds` to 86,400.
     pub unheard_seconds: u32,
-    /// For container VMs that do not say otherwise.
+    /// The default isolation response, for container VMs without a `berth.ha.isolation` label.
     pub isolation: IsolationResponse,
-    /// A host that gets a TCP answer from one of these is not isolated. At most 8.
+    /// A host that gets a TCP response from any of these addresses is not isolated. At most 8.
     pub isolation_addresses: Vec<SocketAddr>,
-    /// Restarts that are under way at once, for each host that is left. 1 to 256.
+    /// Maximum concurrent restarts per surviving host. 1 to 256.
     pub restarts_per_host: u32,
-    /// The same for each datastore. 1 to 4,096.
+    /// Maximum concurrent restarts per datastore. 1 to 4,096.
     pub restarts_per_datastore: u32,
     pub shutdown: ShutdownPolicy,
-    /// Whether what left a host for its maintenance returns afterwards.
+    /// Whether VMs that left a host for its maintenance move back afterwards.
     pub move_back: bool,
     pub migration: MigrationLimits,
     pub balancing: Balancing,
@@ -59,15 +59,16 @@ pub enum ShutdownPolicy {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MigrationLimits {
-    /// At once from or to one host. 1 to 32.
+    /// Maximum concurrent migrations from or to one host. 1 to 32.
     pub per_host: u32,
-    /// At once of container VMs on one datastore. 1 to 256.
+    /// Maximum concurrent migrations of container VMs on one datastore. 1 to 256.
     pub per_datastore: u32,
-    /// At once in the cluster, whose network they share. 1 to 1,024.
+    /// Maximum concurrent migrations in the cluster, whose network they share. 1 to 1,024.
     pub per_cluster: u32,
-    /// A second, for each; at least 1 MiB. `None` for what the network gives.
+    /// Bandwidth limit of each migration, in bytes per second. At least 1 MiB. `None` means no
+    /// limit.
     pub bandwidth: Option<Bytes>,
-    /// One that takes longer is given up. 5 to 86,400.
+    /// Timeout after which a migration is aborted. 5 to 86,400.
     pub seconds: u32,
 }
 
@@ -75,11 +76,12 @@ pub struct MigrationLimits {
 pub struct Balancing {
     pub mode: BalancingMode,
     pub goal: BalancingGoal,
-    /// 1 moves only for large gains, 5 for small ones too.
+    /// Aggressiveness from 1 to 5. At 1, VMs move only for large gains. At 5, they also move for
+    /// small gains.
     pub threshold: u8,
-    /// An imbalance must last so long before anything moves for it. 0 to 86,400.
+    /// How long an imbalance must persist before any VM is moved. 0 to 86,400.
     pub hold_seconds: u32,
-    /// How often one container VM is moved for it in an hour. 1 to 60.
+    /// Maximum number of balancing moves of one container VM per hour. 1 to 60.
     pub moves_per_hour: u32,
 }
 
@@ -104,7 +106,7 @@ pub enum BalancingGoal {
 }
 
 impl AvailabilityPolicy {
-    /// Of clusters that were given none.
+    /// The policy of a cluster for which none was configured.
     pub const DEFAULT: AvailabilityPolicy = AvailabilityPolicy {
         armed: true,
         lease_seconds: 10,
@@ -131,7 +133,7 @@ impl AvailabilityPolicy {
         },
     };
 
-    /// Names the first value that is out of its bounds.
+    /// Checks all bounds. The error names the first value that is out of range.
     pub fn validate(&self) -> Result<(), Rejection> {
         let (migration, balancing) = (&self.migration, &self.balancing);
         let addresses = u32::try_from(self.isolation_addresses.len()).unwrap_or(u32::MAX);

@@ -15,29 +15,30 @@ use serde::{Deserialize, Serialize};
 #[doc(hidden)]
 pub use crate::compat::in_availability_witness::*;
 
-/// The complete lease instructions for one host. They replace earlier ones and end with the
-/// session.
+/// The complete lease instructions for one host. They replace any earlier instructions and expire
+/// with the session.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaseWatch {
-    /// How long its own leases are to last. It stays so after the session.
+    /// Duration of the host's own leases. The value stays in effect after the session ends.
     pub lease_seconds: u32,
-    /// `address:port` of a few other hosts and of the cluster's isolation addresses: a host without a leader that
-    /// gets no TCP answer from any, nor from a scheduler, is isolated. They stay after the session.
+    /// Isolation probe targets, as `address:port`: a few other hosts and the cluster's isolation
+    /// addresses. A host without a leader is isolated if it gets no TCP response from any of them
+    /// or from a scheduler. The list stays in effect after the session ends.
     pub landmarks: Vec<String>,
     pub watched: Vec<WatchedLease>,
-    /// The commonest on the watched hosts, first. A witness reaches their disks and may soon be asked to start
-    /// them, so it gets ready while their leases run out.
+    /// The VM configurations on the watched hosts, most common first. A witness can reach those
+    /// VMs' disks and may soon have to start them, so it prepares while the leases expire.
     pub expected: Vec<MachineKind>,
 }
 
-/// What a machine must be that is made before it is known whose it will be.
+/// The configuration of a VM that is prepared before it is assigned to a container.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MachineKind {
     pub vcpus: u64,
     pub memory: Bytes,
-    /// As QEMU names it.
+    /// QEMU's name for the CPU model.
     pub cpu_model: String,
-    /// Without attachments.
+    /// The network mode, without any attachments.
     pub network: NetworkMode,
 }
 
@@ -46,11 +47,11 @@ pub struct MachineKind {
 pub struct WatchedLease {
     pub host: HostId,
     pub datastore: DatastoreId,
-    /// To be written there.
+    /// A fence that the witness must write to the datastore.
     pub fence: Option<Fence>,
 }
 
-/// Runs that a host has to end, and must never start.
+/// Runs that a host must stop, and must never start.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fence {
     pub number: FenceNumber,
@@ -61,7 +62,8 @@ pub struct Fence {
 pub struct FencedRun {
     pub container: ContainerId,
     pub epoch: Epoch,
-    /// How long it may take to stop by itself, unless it is halted already; 0 cuts its power.
+    /// Grace period for a clean stop, unless the VM is already frozen. 0 powers the VM off
+    /// immediately.
     pub grace_seconds: u32,
 }
 
@@ -73,7 +75,7 @@ pub struct LeaseObservation {
     pub lease: LeaseStatus,
     /// This fence was on the datastore before the lease was read.
     pub fence: Option<FenceNumber>,
-    /// The host's keeper says that no run of that fence is left.
+    /// Whether the host's keeper has confirmed that all runs of `fence` have stopped.
     pub obeyed: bool,
 }
 
@@ -83,23 +85,24 @@ pub enum LeaseStatus {
     /// The lease does not exist, cannot be read, or belongs to a keeper that does not enforce
     /// fences.
     Missing,
-    /// It has not changed of late, but may still last.
+    /// The lease has not been renewed recently, but may not have expired yet.
     Stale,
-    /// It has just changed, and says this of its host.
+    /// The lease has just been renewed, and reports this connectivity for its host.
     Renewed(HostConnectivity),
-    /// It has not changed for as long as it lasts.
+    /// The lease has expired: it was not renewed for its full duration.
     Ended,
 }
 
 /// The connectivity that a host reports in its leases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HostConnectivity {
-    /// Its node has a leader, or has only just lost it.
+    /// The node is connected to a leader, or lost the connection only moments ago.
     Connected,
-    /// Its node has none, but reaches a scheduler or a landmark.
+    /// The node has no leader, but can reach a scheduler or one of the isolation probe targets
+    /// (`landmarks`).
     Partitioned,
-    /// Its node reaches nothing.
+    /// The node cannot reach any other machine.
     Isolated,
-    /// Its keeper hears nothing of its node.
+    /// The keeper is alive, but receives no messages from the node.
     AgentDown,
 }

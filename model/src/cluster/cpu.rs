@@ -1,21 +1,23 @@
-//! CPU levels: the x86-64 microarchitecture levels of the psABI, as hosts have them and clusters give them to guests.
+//! CPU levels: the x86-64 microarchitecture levels of the psABI, which hosts support and clusters
+//! expose to guests.
 
 use crate::cluster::Cluster;
 use crate::cluster::host::{Accelerator, HostFacts};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-/// Label of a host: the highest level that it can give a guest. Label of a cluster with the model [`AUTO`]: the
-/// level in effect. No label means [`CpuLevel::V2`].
+/// On a host, this label is the highest level that the host can give a guest. On a cluster with the
+/// model [`AUTO`], it is the level in effect. A missing label means [`CpuLevel::V2`].
 pub const CPU_LEVEL_LABEL: &str = "berth.cpu-level";
-/// Label of a host with KVM: the vendor of its CPU, which guests see.
+/// Label of a KVM host with its CPU vendor, which is visible to guests.
 pub const CPU_VENDOR_LABEL: &str = "berth.cpu-vendor";
-/// Label of a host with KVM: the flags for isolation and mitigations that it can give a guest, separated by
-/// commas. Label of a cluster: those in effect. Only a cluster with this label, even empty, checks CPU flags.
+/// On a KVM host, this label lists the isolation and mitigation flags that the host can give a
+/// guest, separated by commas. On a cluster, it lists the flags in effect. A cluster checks CPU
+/// flags only if it has this label, even with an empty value.
 pub const CPU_PROTECTIONS_LABEL: &str = "berth.cpu-protections";
-/// Label of a host: the flags that its QEMU knows and cannot give a guest.
+/// Host label that lists the CPU flags that its QEMU recognizes but cannot give a guest.
 pub const CPU_LACKS_LABEL: &str = "berth.cpu-lacks";
-/// The CPU model of a cluster that gives guests the best level that all its hosts have.
+/// The CPU model that gives guests the highest level supported by all hosts of the cluster.
 pub const AUTO: &str = "auto";
 
 /// Splits a CPU model such as `auto,+ssbd` into its name and its flags, `,+ssbd`.
@@ -35,7 +37,7 @@ pub enum CpuLevel {
 }
 
 impl CpuLevel {
-    /// Lowest first.
+    /// All levels, in ascending order.
     pub const ALL: [CpuLevel; 3] = [CpuLevel::V2, CpuLevel::V3, CpuLevel::V4];
 
     pub const fn name(self) -> &'static str {
@@ -50,7 +52,8 @@ impl CpuLevel {
         Self::ALL.into_iter().find(|level| level.name() == name)
     }
 
-    /// The CPU model that nodes are told. Nodes of every release know that of the lowest level.
+    /// Returns the CPU model name that is sent to nodes. The lowest level uses a name that nodes of
+    /// every release understand.
     pub const fn model(self) -> &'static str {
         match self {
             CpuLevel::V2 => "Nehalem",
@@ -78,19 +81,20 @@ impl HostFacts {
         listed(&self.labels, CPU_PROTECTIONS_LABEL)
     }
 
-    /// `None` for a simulated host, which executes no guest code and fits every cluster.
+    /// Returns the host's CPU level. A simulated host executes no guest code and fits every
+    /// cluster, so it has none.
     pub fn cpu_level(&self) -> Option<CpuLevel> {
         (self.accelerator != Accelerator::Simulated).then(|| CpuLevel::in_labels(&self.labels))
     }
 }
 
 impl Cluster {
-    /// Whether its model is [`AUTO`], with or without flags.
+    /// Whether the cluster's CPU model is [`AUTO`], with or without flags.
     pub fn has_auto_cpu(&self) -> bool {
         split_flags(&self.policy.cpu_model).0 == AUTO
     }
 
-    /// `None` if its policy names one of QEMU's CPU models.
+    /// Returns the cluster's CPU level, or `None` if its policy names a QEMU CPU model.
     pub fn cpu_level(&self) -> Option<CpuLevel> {
         match split_flags(&self.policy.cpu_model).0 {
             AUTO => Some(CpuLevel::in_labels(&self.meta.labels)),
@@ -102,7 +106,8 @@ impl Cluster {
         self.meta.labels.contains_key(CPU_PROTECTIONS_LABEL)
     }
 
-    /// The protections that its guests get. A `-flag` in its model turns one off.
+    /// Returns the protection flags that the cluster's guests get. A `-flag` in the CPU model
+    /// disables that protection.
     pub fn cpu_protections(&self) -> BTreeSet<&str> {
         let mut all = listed(&self.meta.labels, CPU_PROTECTIONS_LABEL);
         all.retain(|flag| {
@@ -111,7 +116,7 @@ impl Cluster {
         all
     }
 
-    /// The flags of its guests that the host cannot give them.
+    /// Returns the CPU flags that the cluster's guests need and `host` cannot provide.
     pub fn cpu_flags_missing_on(&self, host: &HostFacts) -> BTreeSet<&str> {
         if !self.checks_cpu_flags() || host.cpu_level().is_none() {
             return BTreeSet::new();
@@ -122,7 +127,8 @@ impl Cluster {
         self.cpu_protections().into_iter().filter(|it| !offered.contains(it)).chain(asked).collect()
     }
 
-    /// Its protections and the flags of its model, such as `,+pcid,-aes`, as far as `host` has them.
+    /// Returns the cluster's protections and model flags, such as `,+pcid,-aes`, omitting the flags
+    /// that `host` lacks.
     pub fn cpu_flags_on(&self, host: Option<&HostFacts>) -> String {
         let missing = host.map(|host| self.cpu_flags_missing_on(host)).unwrap_or_default();
         let own: Vec<&str> = self.policy.cpu_model.split(',').skip(1).collect();
@@ -133,13 +139,13 @@ impl Cluster {
         all.flat_map(|flag| [",".to_owned(), flag]).collect()
     }
 
-    /// Its CPU model, with `auto` replaced by the current level and protections.
+    /// Returns the cluster's CPU model, with `auto` replaced by the current level and protections.
     pub fn cpu_model_name(&self) -> String {
         let (name, flags) = (split_flags(&self.policy.cpu_model).0, self.cpu_flags_on(None));
         format!("{}{flags}", self.cpu_level().map_or(name, |level| level.name()))
     }
 
-    /// Whether its CPU model has all features of the model of `other`.
+    /// Whether this cluster's CPU model has all features of the model of `other`.
     pub fn runs_guests_of(&self, other: &Cluster) -> bool {
         let model = |cluster: &Cluster| {
             let (name, flags) = split_flags(&cluster.policy.cpu_model);

@@ -19,15 +19,16 @@ pub struct Datastore {
     /// Unique in the cell.
     pub name: String,
     pub capacity: Bytes,
-    /// What kind of storage it is, in the operator's words; may be empty.
+    /// An operator-defined name for the kind of storage. May be empty.
     pub class: String,
-    /// As last reported by any host that reaches it.
+    /// Free space, as last reported by any host that reaches the datastore.
     pub free: Bytes,
-    /// Sum of the sizes of all disks placed here, thin or not; kept by apply.
+    /// Total provisioned size of all disks on the datastore, thin or not. Maintained by apply.
     pub charged: Bytes,
-    /// Hosts whose node last said that they reach it.
+    /// The hosts whose nodes last reported that they can reach the datastore.
     pub hosts: Arc<BTreeSet<HostId>>,
-    /// Nothing new is placed on it; what is there goes on. Snapshots hold this apart.
+    /// A datastore in maintenance accepts no new placements. Existing disks stay in use. Snapshots
+    /// store this field separately.
     #[serde(skip)]
     pub maintenance: bool,
     pub meta: Meta,
@@ -36,12 +37,12 @@ pub struct Datastore {
 /// A fault that a host has detected on one of its configured datastores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DatastoreFault {
-    /// Not there, or without an answer for long.
+    /// The datastore is missing, or has not responded for a long time.
     Gone,
     ReadOnly,
-    /// It cannot serve for another reason, which stands in the node's log.
+    /// The datastore is unusable for another reason, which the node's log records.
     Unusable,
-    /// It serves, and gets nothing new from this host.
+    /// The datastore works but is slow, so it gets no new placements from this host.
     Slow,
 }
 

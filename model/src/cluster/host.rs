@@ -15,14 +15,15 @@ pub struct Host {
     pub id: HostId,
     pub cluster: ClusterId,
     pub state: HostState,
-    /// Nothing new is placed on a host in maintenance.
+    /// A host in maintenance accepts no new placements.
     pub maintenance: bool,
-    /// As last registered by its node.
+    /// The facts that the host's node last registered.
     pub facts: Arc<HostFacts>,
-    /// What the container VMs and reservations placed here hold beside cpu and memory; kept by
-    /// apply.
+    /// Allocations of the container VMs and reservations on this host, other than total CPU and
+    /// memory. Maintained by apply.
     pub held: HostAllocations,
-    /// Where the fleet keeps what they are charged; of no meaning elsewhere.
+    /// Index of the host's row in the fleet's table of CPU and memory allocations. Meaningless
+    /// outside that fleet.
     #[serde(skip)]
     pub row: u32,
     pub meta: Meta,
@@ -30,22 +31,24 @@ pub struct Host {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HostState {
-    /// Its node has a session with the leader.
+    /// The host's node has a session with the leader.
     Connected { since: Timestamp },
-    /// Its node has been silent past the timer. Its incident says what is known of why.
+    /// The node has sent no heartbeat within the timeout. The host's incident records the
+    /// diagnosis.
     Silent { since: Timestamp },
 }
 
 /// The allocations of container VMs and reservations on a host, other than total CPU and memory.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostAllocations {
-    /// Countable things by name; none stands at zero.
+    /// Allocated amounts of named countable resources. Entries with a zero amount are omitted.
     pub resources: BTreeMap<String, u64>,
-    /// Charges bound to NUMA nodes, in the order of `Supply::numa`; short where none is bound.
+    /// Allocations bound to each NUMA node, in the order of `Supply::numa`. Trailing nodes without
+    /// allocations may be omitted.
     pub numa: Vec<Resources>,
 }
 
-/// A set of a host's NUMA nodes: bit `n` is the `n`th of `Supply::numa`.
+/// A set of a host's NUMA nodes. Bit `n` stands for index `n` in `Supply::numa`.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -54,7 +57,7 @@ pub struct NumaNodes(pub u16);
 
 impl NumaNodes {
     pub const NONE: NumaNodes = NumaNodes(0);
-    /// Most NUMA nodes of one host.
+    /// Maximum number of NUMA nodes per host.
     pub const MAX: usize = 16;
 
     pub fn of(positions: &[usize]) -> NumaNodes {
@@ -69,54 +72,55 @@ impl NumaNodes {
         self.0.count_ones()
     }
 
-    /// Positions in `Supply::numa`, ascending.
+    /// Returns the indices into `Supply::numa`, in ascending order.
     pub fn positions(self) -> impl Iterator<Item = usize> {
         (0..Self::MAX).filter(move |position| self.0 >> position & 1 == 1)
     }
 }
 
-/// What a host has beside cpu, memory and datastores.
+/// A host's topology and resources other than CPU, memory and datastores.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Supply {
-    /// Physical cores and hardware threads; zero where the node could not tell.
+    /// Number of physical cores, followed by hardware threads. Zero if the node could not detect
+    /// them.
     pub cores: u32,
     pub threads: u32,
-    /// NUMA nodes; empty where container VMs cannot be bound.
+    /// The NUMA nodes. Empty if the host does not support binding container VMs to them.
     pub numa: Vec<NumaNode>,
-    /// Where it stands, outermost level first: `[("zone", "a"), ("rack", "r17")]`.
+    /// The host's fault domains, outermost level first: `[("zone", "a"), ("rack", "r17")]`.
     pub domain: Vec<(String, String)>,
-    /// Names of networks that it reaches.
+    /// Names of the networks that the host can reach.
     pub networks: BTreeSet<String>,
-    /// Countable things that its configuration names.
+    /// Named countable resources from the host's configuration.
     pub resources: BTreeMap<String, u64>,
-    /// Whether its node can weigh container VMs against each other (`Demand::shares`).
+    /// Whether the node supports relative weights between container VMs (`Demand::shares`).
     pub shares: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NumaNode {
-    /// The operating system's number.
+    /// The operating system's index of the NUMA node.
     pub id: u16,
-    /// What container VMs may use of it.
+    /// The NUMA node's capacity that is available to container VMs.
     pub capacity: Resources,
 }
 
-/// What a node says of its host when it registers.
+/// The description of a host that its node sends when it registers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostFacts {
     /// Unique in the cell.
     pub name: String,
-    /// The cluster that the host's configuration names.
+    /// The cluster name from the host's configuration.
     pub cluster: String,
-    /// What container VMs may use, the reserve for the host itself already taken off.
+    /// Capacity available to container VMs, after subtracting the host's own reserve.
     pub capacity: Resources,
     pub accelerator: Accelerator,
-    /// Memory that a hypervisor process costs beside its guest's, measured.
+    /// Measured memory overhead of one hypervisor process, in addition to its guest's memory.
     pub vm_overhead: Bytes,
     pub datastores: BTreeMap<DatastoreId, DatastoreFacts>,
     /// `address:port` of the node's stream listener.
     pub stream_address: String,
-    /// Changes when the machine boots.
+    /// Changes each time the host boots.
     pub boot_id: String,
     pub kernel: String,
     pub hypervisor: String,
@@ -127,12 +131,12 @@ pub struct HostFacts {
 }
 
 impl HostFacts {
-    /// Whether its node knows volumes.
+    /// Whether the node supports volumes.
     pub fn knows_volumes(&self) -> bool {
         self.labels.get(VOLUMES_LABEL).is_some_and(|value| value == KNOWN)
     }
 
-    /// Whether its node has the backup store of this name.
+    /// Whether the node has a backup store called `store`.
     pub fn has_backup_store(&self, store: &str) -> bool {
         let mut labels = self.labels.iter();
         labels.any(|(label, value)| {
@@ -140,7 +144,7 @@ impl HostFacts {
         })
     }
 
-    /// What its node finds wrong with datastores, by their names.
+    /// Returns the datastore faults that the node reports, with each datastore's name.
     pub fn datastore_troubles(&self) -> impl Iterator<Item = (&str, DatastoreFault)> {
         let from = (Bound::Included(DATASTORE_LABEL), Bound::Unbounded);
         self.labels.range::<str, _>(from).map_while(|(label, trouble)| {
@@ -148,7 +152,7 @@ impl HostFacts {
         })
     }
 
-    /// Whether its node finds the datastore slow.
+    /// Whether the node reports the datastore as slow.
     pub fn finds_slow(&self, datastore: DatastoreId) -> bool {
         let named =
             |name: &str| self.datastores.get(&datastore).is_some_and(|facts| facts.name == name);
@@ -172,11 +176,11 @@ pub enum Accelerator {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DatastoreFacts {
     pub name: String,
-    /// Of the file system that it lies on.
+    /// Total size of the file system that holds the datastore.
     pub capacity: Bytes,
-    /// Free in that file system, rounded down to whole GiB so that it seldom changes.
+    /// Free space in that file system, rounded down to whole GiB so that the value rarely changes.
     pub free: Bytes,
-    /// What kind of storage it is, in the operator's words (`ssd`, `archive`); may be empty.
+    /// An operator-defined name for the kind of storage, such as `ssd` or `archive`. May be empty.
     pub class: String,
     pub labels: BTreeMap<String, String>,
 }

@@ -18,8 +18,8 @@ pub struct Cluster {
     /// Unique in the cell.
     pub name: String,
     pub policy: ClusterPolicy,
-    /// The other clusters to which its container VMs may fail over. `None` means any. Snapshots
-    /// store this and the next field separately.
+    /// The other clusters to which this cluster's container VMs may fail over. `None` means any.
+    /// Snapshots store this field and the next separately.
     #[serde(skip)]
     pub failover_clusters: Option<BTreeSet<ClusterId>>,
     #[serde(skip)]
@@ -30,7 +30,7 @@ pub struct Cluster {
 /// The drain of a whole cluster. The container VMs of its drained hosts move to other clusters.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterDrain {
-    /// The only target. `None` means the best host of any cluster.
+    /// The only allowed target cluster. `None` means the best host of any cluster.
     pub to: Option<ClusterId>,
     /// Whether container VMs that are pinned to the cluster move too.
     pub move_pinned: bool,
@@ -39,8 +39,8 @@ pub struct ClusterDrain {
 }
 
 impl Cluster {
-    /// Whether the host that runs a container VM serves its published ports, and no other does. Kept as a
-    /// label.
+    /// Whether a container VM's published ports are served only by the host that runs it. Stored as
+    /// a label.
     pub fn serves_ports_where_it_runs(&self) -> bool {
         self.meta.labels.get(PORTS_WHERE_IT_RUNS).is_some_and(|value| value == KNOWN)
     }
@@ -57,20 +57,20 @@ impl Cluster {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterPolicy {
     pub strategy: Strategy,
-    /// CPU that may be charged, over CPU that is there. 1,000 to 16,000.
+    /// CPU overcommit ratio, in permille. 1,000 to 16,000.
     pub cpu_overcommit: Permille,
-    /// Memory that may be charged, over memory that is there. 1,000 to 4,000.
+    /// Memory overcommit ratio, in permille. 1,000 to 4,000.
     pub memory_overcommit: Permille,
-    /// Disk that may be charged, over disk that is there. Deltas are thin. 1,000 to 20,000.
+    /// Disk overcommit ratio, in permille. Delta disks are thin-provisioned. 1,000 to 20,000.
     pub disk_overcommit: Permille,
-    /// Shares of each host's cpu and memory, and of each datastore, that nothing is charged on:
-    /// 0 to 900.
+    /// The three reserves are the shares of each host's CPU and memory, and of each datastore, that
+    /// are never allocated. 0 to 900 permille.
     pub cpu_reserve: Permille,
     pub memory_reserve: Permille,
     pub disk_reserve: Permille,
-    /// What is kept for the loss of hosts.
+    /// The failover capacity that admission control reserves.
     pub admission: Admission,
-    /// Whether a request may displace what has a lower priority.
+    /// Whether a request may displace lower-priority container VMs and reservations.
     pub preemption: bool,
     /// [`crate::cluster::cpu::AUTO`], the name of a [`crate::cluster::cpu::CpuLevel`], or one of QEMU's CPU models. Flags such
     /// as `,+ssbd` may follow.
@@ -89,27 +89,28 @@ impl Default for ClusterPolicy {
             disk_reserve: Permille(0),
             admission: Admission::Off,
             preemption: false,
-            // Valid at every feature level. The configuration and the API give new clusters `auto`.
+            // `Nehalem` is valid at every feature level. The configuration and the API give new
+            // clusters `auto`.
             cpu_model: "Nehalem".to_owned(),
         }
     }
 }
 
-/// Which capacity a cluster keeps so that it can restart what a lost host ran.
+/// The failover capacity that a cluster reserves so that it can restart the VMs of a lost host.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Admission {
-    /// Nothing is kept.
+    /// No capacity is reserved.
     #[default]
     Off,
-    /// After the loss of any `count` hosts (1 or 2) everything that ran there has a place.
+    /// Reserve enough capacity to restart all VMs after the loss of any `count` hosts (1 or 2).
     HostFailures { count: u8 },
-    /// These shares of the cluster's cpu and memory are kept: 1 to 900.
+    /// Reserve these shares of the cluster's CPU and memory, each 1 to 900 permille.
     Percentage { cpu: Permille, memory: Permille },
-    /// These hosts take nothing until another host is lost; after the loss of any one other,
-    /// everything that ran there has a place on them or elsewhere.
+    /// Keep these hosts empty until another host is lost. The VMs of any single lost host must fit
+    /// on them or elsewhere.
     FailoverHosts { hosts: BTreeSet<HostId> },
-    /// Each container VM takes one slot or more of this size; the slots of the `failures` largest
-    /// hosts (1 to 4) are kept.
+    /// Each container VM occupies one or more slots of this size. Reserve the slots of the
+    /// `failures` largest hosts (1 to 4).
     Slots { cpu: MilliCpus, memory: Bytes, failures: u8 },
 }
 

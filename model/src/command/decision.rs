@@ -1,4 +1,4 @@
-//! Planner decisions, as carried by `Placement` and `Reserve`. `apply` checks each item again.
+//! Planner decisions, as carried by `Place` and `Reserve`. `apply` checks each item again.
 
 use crate::cluster::host::NumaNodes;
 use crate::ids::{ContainerId, DatastoreId, EndpointId, Epoch, GangId, HostId, ReservationId};
@@ -7,23 +7,24 @@ use crate::placement::reservation::{Placement, PlacementSpec, Victim};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// What decisions were made on.
+/// Identifies the state on which a planner based its decisions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Planned {
-    /// Index of the fleet.
+    /// The log index of the fleet that the planner saw.
     pub at: u64,
-    /// Names the planner, which also knew of all that it had decided itself. Random.
+    /// Random ID of the planner. In addition to the fleet at `at`, the planner knew all of its own
+    /// earlier decisions.
     pub by: u64,
 }
 
-/// Decisions on placement requests that are to be held.
+/// Decisions on placement requests that become reservations.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reserve {
     pub planned: Planned,
-    /// Each shape once; `ReserveItem::wish` is a position in it.
+    /// The distinct placement specs. `ReserveItem::wish` is an index into this list.
     pub wishes: Vec<Arc<PlacementSpec>>,
     pub items: Vec<ReserveItem>,
-    /// Set: all items are taken, or none.
+    /// If set, the items are accepted together or not at all.
     pub gang: Option<GangId>,
 }
 
@@ -31,12 +32,14 @@ pub struct Reserve {
 pub struct ReserveItem {
     pub id: ReservationId,
     pub wish: u32,
-    /// Owner; a command of `SYSTEM` may hold for any endpoint, others for their own only.
+    /// The owner of the reservation. A `SYSTEM` command may reserve for any endpoint, and other
+    /// commands only for their own endpoint.
     pub endpoint: EndpointId,
     pub place: Placement,
-    /// Counted from the leader's stamp; `None` holds until it is released.
+    /// Lifetime of the reservation, from the leader's timestamp. `None` holds it until it is
+    /// released.
     pub hold_ms: Option<u64>,
-    /// Reservations that give way, of a lower priority; never container VMs.
+    /// Lower-priority reservations to preempt. Container VMs are never victims of a reservation.
     pub victims: Vec<Victim>,
 }
 
@@ -48,14 +51,15 @@ pub struct PlaceItem {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Decision {
-    /// For a pending one: where its delta disk goes.
+    /// Places the delta disk of a pending container VM on this datastore.
     Datastore(DatastoreId),
-    /// For a waiting one: where it runs, under which epoch.
+    /// Places a waiting container VM on this host, with this epoch.
     Host { host: HostId, epoch: Epoch },
-    /// The same, bound to NUMA nodes.
+    /// Like `Host`, and also binds the VM to NUMA nodes.
     Bound { host: HostId, epoch: Epoch, numa: NumaNodes },
-    /// For a waiting one: these are to give way on the host; it goes on waiting until they have.
+    /// Preempts `victims` on the host for a waiting container VM, which keeps waiting until they
+    /// are gone.
     Displace { host: HostId, victims: Vec<Victim> },
-    /// For either: nowhere, and why.
+    /// No placement was found for a pending or waiting container VM, for this reason.
     Nowhere(Explanation),
 }

@@ -7,7 +7,7 @@ use crate::report::Fact;
 use crate::shared_volume::has_shared_option;
 
 impl CommandBody {
-    /// One word for logs and metrics.
+    /// Returns the command's name for logs and metrics.
     pub const fn name(&self) -> &'static str {
         match self {
             CommandBody::Bootstrap(_) => "bootstrap",
@@ -191,8 +191,9 @@ impl CommandBody {
         }
     }
 
-    /// The cell's level must be as high for it to be taken. What a release adds names its own here,
-    /// before the row for all others. There is no cell yet when one is founded, and so no level.
+    /// Returns the minimum feature level at which the cell accepts this command. A new command adds
+    /// its case here, before the final default. Commands that create the cell need no level,
+    /// because the cell has none yet.
     pub fn level(&self) -> FeatureLevel {
         if matches!(self, CommandBody::UnpinContainer { .. }) {
             return FeatureLevel::UNPINNED_RESERVATIONS;

@@ -43,18 +43,20 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
-/// One entry of intent or observation. The time is not in it: the leader stamps the batch.
+/// One log entry, expressing an intent or an observation. It has no timestamp, because the leader
+/// stamps each batch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Command {
     pub principal: Principal,
     pub endpoint: EndpointId,
     pub request: RequestId,
-    /// W3C trace context of the client, if it sent one.
+    /// The client's W3C trace context, if any.
     pub traceparent: Option<String>,
     pub key: Option<IdempotencyKey>,
-    /// Applied after this, by the leader's stamp, the command is rejected and changes nothing.
+    /// If the leader's timestamp is later than this deadline, the command is rejected and changes
+    /// nothing.
     pub deadline: Option<Timestamp>,
-    /// Applied only if the object was last changed at this index.
+    /// If set, the command applies only if the object was last modified at the given index.
     pub condition: Option<Condition>,
     pub body: CommandBody,
 }
@@ -72,25 +74,26 @@ impl Command {
     }
 }
 
-/// What must still be so.
+/// A precondition for optimistic concurrency: the subject must be unmodified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Condition {
     pub subject: Subject,
-    /// `Meta::modified`.
+    /// The expected value of the subject's `Meta::modified`.
     pub modified: u64,
 }
 
-/// Who asks.
+/// The authenticated sender of a command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Principal {
-    /// A scheduler replica on its own account: planner, dispatcher, timers.
+    /// A scheduler replica acting on its own behalf: the planner, the dispatcher or a timer.
     Scheduler(u64),
     Node(HostId),
-    /// A client of a machine's loopback listeners.
+    /// A client that is connected to a loopback listener.
     Local,
-    /// A client that presents this certificate. Its commands are rejected after a revocation.
+    /// A client that presents this certificate. After a revocation, the client's commands are
+    /// rejected.
     Certificate(Certificate),
-    /// A client that presents this token. Its commands are rejected after a revocation.
+    /// A client that presents this token. After a revocation, the client's commands are rejected.
     Token(TokenId),
 }
 
@@ -108,7 +111,7 @@ impl std::fmt::Display for Principal {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CommandBody {
-    /// The first command of a cell that an older release set up, see `FoundCell`.
+    /// The first command of a cell that an older release created. See `FoundCell`.
     Bootstrap(Bootstrap),
     CreateCluster {
         id: ClusterId,
@@ -120,12 +123,12 @@ pub enum CommandBody {
         name: String,
         defaults: EndpointDefaults,
     },
-    /// A node registered or its facts changed.
+    /// A node has registered, or its facts have changed.
     HostSeen {
         host: HostId,
         facts: Box<HostFacts>,
     },
-    /// A node has been silent past the timer.
+    /// A node has sent no heartbeat within the timeout.
     HostSilent {
         host: HostId,
     },
@@ -138,17 +141,17 @@ pub enum CommandBody {
     StartContainer {
         id: ContainerId,
     },
-    /// `order: None` takes signal and grace from the container's spec.
+    /// With `order: None`, the signal and grace period come from the container's spec.
     StopContainer {
         id: ContainerId,
         order: Option<StopOrder>,
     },
-    /// `force` ends what runs.
+    /// With `force`, a running VM is killed.
     RemoveContainer {
         id: ContainerId,
         force: bool,
     },
-    /// What a planner decided; each item is checked again.
+    /// Placement decisions from a planner. Apply validates each item again.
     Place {
         planned: Planned,
         items: Vec<PlaceItem>,
@@ -161,11 +164,11 @@ pub enum CommandBody {
         cluster: ClusterId,
         policy: ClusterPolicy,
     },
-    /// Only one without hosts.
+    /// Removes a cluster, which must have no hosts.
     RemoveCluster {
         cluster: ClusterId,
     },
-    /// Only one that is silent and holds nothing.
+    /// Removes a host, which must be unresponsive and have no allocations.
     RemoveHost {
         host: HostId,
     },
@@ -174,7 +177,7 @@ pub enum CommandBody {
         defaults: EndpointDefaults,
         quota: Quota,
     },
-    /// Only one that owns nothing.
+    /// Removes an endpoint, which must own no objects.
     RemoveEndpoint {
         id: EndpointId,
     },
@@ -186,30 +189,31 @@ pub enum CommandBody {
     RemoveRule {
         id: RuleId,
     },
-    /// Places that are to be held; each item is checked again.
+    /// Creates reservations. Apply validates each item again.
     Reserve(Box<Reserve>),
-    /// Ends reservations before their time.
+    /// Releases reservations before they expire.
     Release {
         ids: Vec<ReservationId>,
     },
-    /// `None` holds until it is released.
+    /// Changes a reservation's expiry. `None` holds the reservation until it is released.
     Extend {
         id: ReservationId,
         expires_at: Option<Timestamp>,
     },
-    /// A roll call waits for this host no longer.
+    /// Stops the roll call from waiting for this host.
     GiveUpHost {
         host: HostId,
     },
-    /// A replica's build reads commands up to this level, nodes reach it there, and its certificate
-    /// was issued then.
+    /// A replica reports its own information: the `newest` feature level that its build supports,
+    /// the address at which `nodes` reach it, and the issue time of its certificate.
     ReplicaSpeaks {
         replica: u64,
         newest: FeatureLevel,
         nodes: SocketAddr,
         certified_at: Timestamp,
     },
-    /// `replicas` is the whole group; all of them must have said to read that level.
+    /// Raises the cell's feature level. `replicas` is the whole Raft group, and every member must
+    /// have reported support for that level.
     RaiseLevel {
         to: FeatureLevel,
         replicas: Vec<u64>,
@@ -218,11 +222,11 @@ pub enum CommandBody {
     RevokeToken {
         id: TokenId,
     },
-    /// One machine joins with a token that is for that; the last use ends it.
+    /// Consumes one use of a join token. The last use removes the token.
     SpendToken {
         id: TokenId,
     },
-    /// Halts the processes of the present run, or lets them go on.
+    /// Pauses or resumes the processes of the current run.
     PauseContainer {
         id: ContainerId,
         paused: bool,
@@ -231,25 +235,25 @@ pub enum CommandBody {
         id: ContainerId,
         name: String,
     },
-    /// A replica that had spoken is in the group no longer.
+    /// A replica that had reported its information has left the Raft group.
     ReplicaLeft {
         replica: u64,
     },
-    /// Those that were issued to this holder until then, or until now, count no longer. None is valid
-    /// for longer than `longest_ms`.
+    /// Revokes the certificates that were issued to `holder` up to `until`, or up to now if `None`.
+    /// `longest_ms` is the maximum lifetime of any certificate.
     RevokeCertificates {
         holder: CertificateSubject,
         until: Option<Timestamp>,
         longest_ms: u64,
     },
-    /// Other limits or another restart policy. What runs takes them at once, as far as its machine
-    /// is large enough.
+    /// Changes a container's limits or restart policy. A running container gets the new limits
+    /// immediately, within the size of its VM.
     UpdateContainer {
         id: ContainerId,
         update: Box<ContainerUpdate>,
     },
-    /// A client sends this signal to the main process: told before it is sent, so that an end that
-    /// follows is taken for wanted.
+    /// Records that a client is about to send this signal to the main process, so that a resulting
+    /// exit counts as intentional.
     SignalContainer {
         id: ContainerId,
         signal: u8,
@@ -258,28 +262,31 @@ pub enum CommandBody {
     VisitContainer {
         id: ContainerId,
     },
-    /// What clients did that changes nothing in the fleet, for those who follow what happens.
+    /// Publishes Docker events (`told`) for client actions that do not change the fleet.
     Tell {
         told: Vec<DockerEventBody>,
     },
-    /// Gives an image one more reference, which is taken from the image that held it before.
+    /// Adds a reference to an image, and removes it from any image that had it before.
     TagImage {
         id: ImageId,
         reference: String,
     },
     RemoveImage(Box<RemovedImage>),
-    /// The first command of a cell; once applied, another is `Change::Nothing`. The cell begins at this
-    /// level, and in an incarnation of its own: hosts may run what an earlier cell of its id knew.
+    /// Creates a cell, as its first command. A repeat yields `Change::Nothing`. The cell starts at
+    /// `level`, and in a new incarnation, because hosts may still run VMs from an earlier cell with
+    /// the same ID.
     FoundCell {
         bootstrap: Bootstrap,
         level: FeatureLevel,
     },
-    /// Ends the present run and brings another; starts what does not run. `order` as for a stop.
+    /// Stops the current run and starts a new run. A stopped container is simply started. `order`
+    /// is as in `StopContainer`.
     RestartContainer {
         id: ContainerId,
         order: Option<StopOrder>,
     },
-    /// As `ConfigureEndpoint`. `cold_boot`: see [`crate::endpoint::Endpoint::boots_cold`].
+    /// Like `ConfigureEndpoint`, and also sets `cold_boot`. See
+    /// [`crate::endpoint::Endpoint::boots_cold`].
     SetUpEndpoint {
         id: EndpointId,
         defaults: EndpointDefaults,
@@ -292,58 +299,61 @@ pub enum CommandBody {
         id: VolumeId,
         keep: bool,
     },
-    /// A node deleted its disk.
+    /// A node has deleted the volume's disk.
     VolumeGone {
         id: VolumeId,
     },
-    /// Volumes only grow.
+    /// Grows a volume. Volumes cannot shrink.
     ResizeVolume {
         id: VolumeId,
         size: Bytes,
     },
-    /// `None` takes the label away; volumes of it stay.
+    /// Sets the volume store called `label`. `None` removes the store, but not its existing
+    /// volumes.
     SetVolumeStore {
         endpoint: EndpointId,
         label: String,
         store: Option<Box<VolumeStore>>,
     },
-    /// Nothing new is placed on it; what is there goes on.
+    /// A datastore in maintenance accepts no new placements. Existing disks stay in use.
     SetDatastoreMaintenance {
         datastore: DatastoreId,
         maintenance: bool,
     },
-    /// One at a time. Its time names it from then on.
+    /// Starts a job on a volume. A volume runs one job at a time, identified by its start time.
     StartVolumeJob {
         id: VolumeId,
         work: Box<VolumeWork>,
     },
-    /// How far it is, that it is to end, or how it ended.
+    /// Reports the progress, the requested cancellation or the result of the volume job that
+    /// started at `since`.
     TellVolumeJob {
         id: VolumeId,
         since: Timestamp,
         report: Box<JobReport>,
     },
-    /// `None` takes it away; what it made stays.
+    /// Sets a volume schedule. `None` removes the schedule, but not the snapshots or backups that
+    /// it created.
     SetVolumeSchedule {
         endpoint: EndpointId,
         name: String,
         schedule: Option<Box<VolumeSchedule>>,
     },
-    /// All that the volume will have.
+    /// Replaces all labels of a volume.
     LabelVolume {
         id: VolumeId,
         labels: BTreeMap<String, String>,
     },
-    /// Only one that no host reaches and nothing is on.
+    /// Removes a datastore, which must be empty and unreachable from every host.
     ForgetDatastore {
         datastore: DatastoreId,
     },
     CreateNetwork(Box<NewNetwork>),
-    /// Only one that no container VM needs now.
+    /// Removes a network, which must not be in use by any container VM.
     RemoveNetwork {
         id: NetworkId,
     },
-    /// What runs gets the NIC at once.
+    /// Attaches a container to a network. A running container gets the NIC immediately.
     ConnectContainer {
         id: ContainerId,
         nic: Box<Nic>,
@@ -352,13 +362,15 @@ pub enum CommandBody {
         id: ContainerId,
         network: NetworkId,
     },
-    /// As `SetPolicy`. `ports_where_it_runs`: see [`crate::Cluster::serves_ports_where_it_runs`].
+    /// Like `SetPolicy`, and also sets `ports_where_it_runs`. See
+    /// [`crate::Cluster::serves_ports_where_it_runs`].
     SetUpCluster {
         cluster: ClusterId,
         policy: ClusterPolicy,
         ports_where_it_runs: bool,
     },
-    /// As `UpdateContainer`. `docker_request`: see [`crate::ContainerSpec::docker_request`].
+    /// Like `UpdateContainer`, and also sets `docker_request`. See
+    /// [`crate::ContainerSpec::docker_request`].
     SetUpContainer {
         id: ContainerId,
         update: Box<ContainerUpdate>,
@@ -368,23 +380,25 @@ pub enum CommandBody {
         cluster: ClusterId,
         policy: Box<AvailabilityPolicy>,
     },
-    /// What the leader makes of the silence that has this incident.
+    /// Records the leader's diagnosis of the unresponsive host in this incident.
     JudgeHost {
         incident: u64,
         finding: Finding,
         evidence: Vec<Evidence>,
     },
-    /// What the finding allows to be started elsewhere is to end on the incident's host.
+    /// Fences the runs on the incident's host that the diagnosis allows to fail over.
     FenceHost {
         incident: u64,
     },
-    /// The runs of this fence have ended, as far as the proof goes.
+    /// Confirms that the runs of this fence have stopped. Applies only to the runs for which
+    /// `proof` is valid.
     ConfirmFence {
         incident: u64,
         fence: FenceNumber,
         proof: Proof,
     },
-    /// The incident's host is off: it is fenced, and this is the proof. `Command` or `Operator`.
+    /// Declares that the incident's host is powered off, which both fences it and provides the
+    /// proof. `proof` is `Command` or `Operator`.
     DeclareDead {
         incident: u64,
         proof: Proof,
@@ -392,21 +406,24 @@ pub enum CommandBody {
     ReleaseBrake {
         cluster: ClusterId,
     },
-    /// All or none; each is checked again, against how things stand once all have moved.
+    /// Starts all of the migrations or none. Each is validated again, against the state after all
+    /// moves.
     Migrate {
         moves: Vec<Move>,
         reason: MigrationReason,
     },
-    /// A live one that its nodes have decided already moves all the same.
+    /// Cancels a migration. A live migration whose handover the nodes have already committed still
+    /// completes.
     CancelMigration {
         container: ContainerId,
     },
-    /// Maintenance, and what runs there is moved off. It ends with the maintenance.
+    /// Puts the host in maintenance and moves its VMs away. The drain ends when the maintenance
+    /// ends.
     DrainHost {
         host: HostId,
     },
-    /// The host is about to be switched off; it is in maintenance until it is back. `None` takes the cluster's
-    /// policy.
+    /// Prepares a host for power-off. The host stays in maintenance until it returns. With `policy:
+    /// None`, the cluster's shutdown policy applies.
     ShutDownHost {
         host: HostId,
         reboot: bool,
@@ -453,11 +470,13 @@ pub enum CommandBody {
     ShareVolume {
         id: VolumeId,
     },
-    /// Takes the next step that starts a volume's file server if it is needed, or removes it if not.
+    /// Takes the next step towards starting a volume's file server if it is needed, or towards
+    /// removing it otherwise.
     ReconcileFileServer {
         volume: VolumeId,
     },
-    /// Gives a shared volume without a running file server its next epoch, for an offline inspection.
+    /// Advances the epoch of a shared volume that has no running file server, for an offline
+    /// inspection.
     InspectVolume {
         id: VolumeId,
     },
@@ -475,7 +494,7 @@ pub enum CommandBody {
     KeepInUse {
         id: ContainerId,
     },
-    /// Removes a container VM's pins to a host and to a datastore. Nothing moves.
+    /// Removes a container VM's pins to a host and to a datastore, without moving the VM.
     UnpinContainer {
         id: ContainerId,
     },

@@ -29,25 +29,27 @@ pub struct Bootstrap {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewImage {
     pub id: ImageId,
-    /// Each is taken from the image that held it before.
+    /// The image's references. Each is removed from any image that had it before.
     pub references: Vec<String>,
     pub config: ImageConfig,
     pub document: String,
     pub size: Bytes,
-    /// Lowest first.
+    /// The layers, starting with the bottom layer.
     pub layers: Vec<ImageLayer>,
     pub datastore: DatastoreId,
 }
 
-/// What an endpoint lets go of an image. Its bytes stay on their datastores until nobody needs them.
+/// An endpoint's removal of an image or of some of its references. The image's data stays on its
+/// datastores while it is still in use.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RemovedImage {
     pub id: ImageId,
-    /// Taken off, those of them that it has.
+    /// References to remove. A reference that the image does not have is ignored.
     pub references: Vec<String>,
-    /// The image goes too, unless it has others left.
+    /// Whether to remove the image too, unless it still has other references.
     pub whole: bool,
-    /// Also if container VMs were made of it, which keep what they need; else they forbid it.
+    /// Remove the image even if container VMs use it. They keep the data that they need. Without
+    /// `force`, such VMs block the removal.
     pub force: bool,
 }
 
@@ -56,13 +58,14 @@ pub struct NewContainer {
     pub id: ContainerId,
     pub name: String,
     pub spec: ContainerSpec,
-    /// Labels of the object, for `/v1`; Docker's are in the spec too.
+    /// The object's labels in `/v1`. Docker labels are also stored in the spec.
     pub labels: BTreeMap<String, String>,
-    /// Made on what this holds: the same host and datastore, and the room is its own.
+    /// A reservation to consume. The container VM gets its host, its datastore and its reserved
+    /// capacity.
     pub reservation: Option<ReservationId>,
 }
 
-/// What is to be otherwise; `None` leaves it.
+/// Changes to a container's settings. A `None` field is left unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContainerUpdate {
     pub cpu: Option<MilliCpus>,
@@ -87,20 +90,20 @@ pub struct NewVolume {
     pub options: BTreeMap<String, String>,
     pub labels: BTreeMap<String, String>,
     pub anonymous: bool,
-    /// Of one whose disk is there already and is adopted.
+    /// Set if an existing disk is adopted: the epoch of that disk.
     pub epoch: Option<Epoch>,
-    /// What an adopted disk has.
+    /// The snapshots in an adopted disk.
     pub snapshots: Vec<VolumeSnapshot>,
 }
 
-/// See [`crate::Network`].
+/// A network to create. `outer` describes its external network, if any. See [`crate::Network`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewNetwork {
     pub id: NetworkId,
     pub name: String,
-    /// `None`: the first of [`crate::network::POOLS`] that the endpoint has free.
+    /// `None` selects the first subnet of [`crate::network::POOLS`] that is free in the endpoint.
     pub subnet: Option<Subnet>,
-    /// `None`: the subnet's first address.
+    /// `None` selects the subnet's first address.
     pub gateway: Option<Ipv4Addr>,
     pub range: Option<Subnet>,
     pub reserved: BTreeMap<String, Ipv4Addr>,
@@ -109,7 +112,7 @@ pub struct NewNetwork {
     pub options: BTreeMap<String, String>,
     pub labels: BTreeMap<String, String>,
     pub trust: Trust,
-    /// One with an `UNSPECIFIED` address is drawn from the id.
+    /// If the subnet's address is `UNSPECIFIED`, a subnet is derived from the network ID.
     pub subnet6: Option<Subnet6>,
     pub outer: Option<ExternalNetwork>,
 }
@@ -126,11 +129,12 @@ pub struct NewRule {
 pub struct NewToken {
     pub id: TokenId,
     pub name: String,
-    /// Whose objects it reaches; `SYSTEM` for those of the whole cell.
+    /// The endpoint whose objects the token may access, or `SYSTEM` for the whole cell.
     pub endpoint: EndpointId,
     pub grant: Grant,
     pub digest: Digest,
-    /// Counted from the leader's stamp; `None` lasts until it is revoked.
+    /// Lifetime of the token, from the leader's timestamp. `None` means that it is valid until
+    /// revoked.
     pub lifetime_ms: Option<u64>,
 }
 

@@ -11,30 +11,31 @@ use std::collections::BTreeMap;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Confinement {
     pub capabilities: Capabilities,
-    /// No program gains rights by being executed, whatever its mode bits say.
+    /// Sets `no_new_privs`: executing a program never grants privileges, even with set-user-ID
+    /// bits.
     pub no_new_privileges: bool,
-    /// Further groups of the main process, by name or number.
+    /// Supplementary groups of the main process, by name or GID.
     pub groups: Vec<String>,
     pub ulimits: Vec<Ulimit>,
-    /// By name, with dots: `net.core.somaxconn`.
+    /// Sysctl values by dotted name, such as `net.core.somaxconn`.
     pub sysctls: BTreeMap<String, String>,
     /// -1,000 to 1,000.
     pub oom_score_adjustment: i16,
     pub pids_limit: Option<u64>,
-    /// Virtual CPUs that it may use, as the kernel writes them: `0-2,4`; empty for all.
+    /// The vCPUs that the container may use, in cpuset format such as `0-2,4`. Empty means all.
     pub cpus: String,
     pub tmpfs: Vec<TmpfsMount>,
     pub read_only_root: bool,
-    /// Hidden, and protected from writing; `None` for Docker's own list.
+    /// Paths to mask, followed by paths to make read-only. `None` selects Docker's default list.
     pub masked_paths: Option<Vec<String>>,
     pub read_only_paths: Option<Vec<String>>,
-    /// Lines of /etc/resolv.conf's `options`.
+    /// Entries for the `options` line of /etc/resolv.conf.
     pub dns_options: Vec<String>,
-    /// Process 1 is the agent's: it passes signals on and reaps what the main process leaves.
+    /// Run the agent's init as PID 1 (`--init`). It forwards signals and reaps orphaned processes.
     pub init: bool,
 }
 
-/// Hidden by default, as Docker hides them.
+/// Docker's default masked paths.
 pub const MASKED_PATHS: [&str; 12] = [
     "/proc/asound",
     "/proc/acpi",
@@ -50,11 +51,11 @@ pub const MASKED_PATHS: [&str; 12] = [
     "/sys/devices/virtual/powercap",
 ];
 
-/// Protected from writing by default.
+/// Docker's default read-only paths.
 pub const READ_ONLY_PATHS: [&str; 5] =
     ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
 
-/// Docker's own.
+/// Docker's defaults.
 static DEFAULT: Confinement = Confinement {
     capabilities: Capabilities::DOCKER_DEFAULT,
     no_new_privileges: false,
@@ -79,17 +80,18 @@ impl Default for Confinement {
 }
 
 impl Confinement {
-    /// What is kept of it: nothing for the default, which nearly all container VMs have.
+    /// Converts to the stored form. The default, which nearly all container VMs use, becomes
+    /// `None`.
     pub fn boxed(self) -> Option<Box<Confinement>> {
         (self != DEFAULT).then(|| Box::new(self))
     }
 
-    /// The opposite of [`Self::boxed`].
+    /// The inverse of [`Self::boxed`].
     pub fn of(kept: &Option<Box<Confinement>>) -> &Confinement {
         kept.as_deref().unwrap_or(&DEFAULT)
     }
 
-    /// How much text there is in it, each with its length before it.
+    /// Estimates the encoded size of the variable-length fields, including their length prefixes.
     pub fn text_bytes(&self) -> usize {
         let paths = self.masked_paths.iter().chain(&self.read_only_paths).flatten();
         let texts = self.groups.iter().chain(&self.dns_options).chain(paths);
@@ -102,7 +104,7 @@ impl Confinement {
     }
 }
 
-/// A limit of each process, see `setrlimit(2)`.
+/// A per-process resource limit. See `setrlimit(2)`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ulimit {
     pub resource: UlimitResource,
@@ -132,7 +134,7 @@ pub enum UlimitResource {
 }
 
 impl UlimitResource {
-    /// With the names that Docker has for them.
+    /// All resources, with Docker's names for them.
     pub const ALL: [(&'static str, UlimitResource); 16] = [
         ("as", UlimitResource::AddressSpace),
         ("core", UlimitResource::Core),
@@ -153,11 +155,11 @@ impl UlimitResource {
     ];
 }
 
-/// Limits of a container that may change while it runs, within the size of its machine.
+/// Container limits that can be changed at run time, within the size of the VM.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Limits {
     pub memory: Option<Bytes>,
-    /// In thousandths of a CPU; `None` where whole virtual CPUs are their own limit.
+    /// In thousandths of a CPU. `None` for a whole number of vCPUs, which needs no cgroup limit.
     pub cpu: Option<crate::units::MilliCpus>,
     pub pids: Option<u64>,
     /// See [`Confinement::cpus`].

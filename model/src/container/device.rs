@@ -2,19 +2,20 @@
 
 use serde::{Deserialize, Serialize};
 
-/// Label of hosts whose nodes support feature level 4, such as devices and volume subpaths; its value is [`crate::volume::KNOWN`].
+/// Label of hosts whose nodes support feature level 4, which includes devices and volume subpaths.
+/// The value is [`crate::volume::KNOWN`].
 pub const DEVICES_LABEL: &str = "berth.devices";
 
-/// A rule that allows access to devices, and where a device node is created.
+/// A device access rule, with an optional path at which to create a device node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Device {
     pub kind: DeviceKind,
     /// `None` matches every number.
     pub major: Option<u32>,
     pub minor: Option<u32>,
-    /// A sum of [`Self::MKNOD`], [`Self::READ`] and [`Self::WRITE`].
+    /// A bit set of [`Self::MKNOD`], [`Self::READ`] and [`Self::WRITE`].
     pub access: u8,
-    /// In the container. Empty for a rule without a node.
+    /// Path of the device node in the container. Empty for a rule without a node.
     pub path: String,
 }
 
@@ -27,13 +28,14 @@ pub enum DeviceKind {
 }
 
 impl Device {
-    /// The bits are those of the kernel's device filter.
+    /// The access bits match the kernel's `BPF_DEVCG_ACC_*` values.
     pub const MKNOD: u8 = 1;
     pub const READ: u8 = 2;
     pub const WRITE: u8 = 4;
     pub const FULL_ACCESS: u8 = Self::MKNOD | Self::READ | Self::WRITE;
 
-    /// The entry of a privileged container. It has all devices, and can write `/sys` and its cgroup.
+    /// Returns the entry that marks a privileged container. Such a container has all devices, and
+    /// can write `/sys` and its cgroup.
     pub fn privileged() -> Device {
         let (kind, access) = (DeviceKind::All, Device::FULL_ACCESS);
         Device { kind, major: None, minor: None, access, path: "/dev".to_owned() }

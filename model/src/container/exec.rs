@@ -8,11 +8,11 @@
 //!       ─── Stdin… Eof Resize ───────────►        within the credit for stdin
 //!       ◄── Output… StdinCredit ─────────         within the credit for output
 //!       ─── OutputCredit ────────────────►
-//!       ◄── Exited ──────────────────────         the last of it
+//!       ◄── Exited ──────────────────────         the final message
 //! ```
 //!
-//! Output goes to the attached client and is not stored. If the node leaves or disappears, stdin is
-//! closed. The process keeps running, and its output is dropped.
+//! Output goes to the attached client and is not stored. If the node detaches or disappears, stdin
+//! is closed. The process keeps running, and its output is dropped.
 
 use crate::container::guest_operation::GuestOperation;
 use crate::guest::{ExitCause, ProcessSpec, StartFailure};
@@ -20,42 +20,42 @@ use crate::ids::{ContainerId, ExecId};
 use crate::stream::{OutputStream, bytes};
 use serde::{Deserialize, Serialize};
 
-/// Credit for output at the start, and how much of it may be on its way. That for stdin is
+/// The initial output credit, and the maximum output in flight. The equivalent for stdin is
 /// [`crate::guest::STDIN_WINDOW`].
 pub const OUTPUT_WINDOW: u64 = 256 << 10;
 
-/// What a piece of output counts against the credit: its bytes and its bookkeeping, so that a flood
-/// of small ones is bounded too.
+/// Returns the credit that one output chunk consumes: its length plus a fixed overhead, so that a
+/// flood of small chunks is bounded too.
 pub const fn output_cost(length: usize) -> u64 {
     length as u64 + 64
 }
 
-/// What the node says of one of them.
+/// A message from the node to the guest agent about one exec.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ToExec {
     Start(Box<ProcessSpec>),
-    /// As `Start`, but what the agent does itself.
+    /// Like `Start`, but runs a guest operation in the agent's own code instead of a program.
     Errand(GuestOperation),
     Stdin(#[serde(with = "bytes")] Vec<u8>),
-    /// No more stdin. Of no effect with a terminal.
+    /// Closes stdin. Has no effect with a terminal.
     Eof,
     Resize {
         rows: u16,
         columns: u16,
     },
-    /// Output may be sent until it has cost this much in all, see [`output_cost`].
+    /// Raises the output credit to a cumulative cost of `upto`. See [`output_cost`].
     OutputCredit {
         upto: u64,
     },
-    /// Nobody listens any more.
+    /// The client has detached. Stdin is closed, and further output is discarded.
     Leave,
 }
 
-/// What the agent says of one of them.
+/// A message from the guest agent to the node about one exec.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FromExec {
     Started {
-        /// In the container's own numbering.
+        /// The PID in the container's PID namespace.
         pid: u32,
     },
     StartFailed(StartFailure),
@@ -64,14 +64,14 @@ pub enum FromExec {
         #[serde(with = "bytes")]
         bytes: Vec<u8>,
     },
-    /// Stdin may be sent up to this many bytes in all.
+    /// Raises the stdin credit to a cumulative total of `upto` bytes.
     StdinCredit {
         upto: u64,
     },
     Exited(ExitCause),
 }
 
-/// What a client asked for, with the container's defaults merged in.
+/// A client's exec request, merged with the container's defaults.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExecSpec {
     pub process: ProcessSpec,
@@ -79,11 +79,11 @@ pub struct ExecSpec {
     pub stdin: bool,
     pub stdout: bool,
     pub stderr: bool,
-    /// As the client gave them; empty for Docker's own.
+    /// The detach key sequence from the client. Empty means Docker's default.
     pub detach_keys: String,
 }
 
-/// One exec, as its node knows it.
+/// The node's record of one exec. `standing` is its status.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExecState {
     pub spec: ExecSpec,
@@ -96,26 +96,26 @@ pub enum ExecStatus {
     Created,
     Starting,
     Running {
-        /// In the container's own numbering.
+        /// The PID in the container's PID namespace.
         pid: u32,
     },
     Ended {
-        /// As Docker counts, see [`ExitCause::code`].
+        /// The exit code, by Docker's convention. See [`ExitCause::code`].
         code: i32,
         pid: Option<u32>,
     },
 }
 
 impl ExecId {
-    /// A fresh id. It opens with the half of its container's, so that any replica finds the host
-    /// that knows of it.
+    /// Generates a new exec ID. The first half equals the first half of the container's ID, so that
+    /// any replica can find the exec's host.
     pub fn within(container: ContainerId, source: &mut impl rand::RngCore) -> ExecId {
         let mut bytes = *container.as_bytes();
         source.fill_bytes(&mut bytes[16..]);
         ExecId::from_bytes(bytes)
     }
 
-    /// What the container's id begins with, in hex.
+    /// Returns the prefix of the container's ID, in hex.
     pub fn container_prefix(&self) -> String {
         hex::encode(&self.as_bytes()[..16])
     }

@@ -11,34 +11,38 @@ use serde::{Deserialize, Serialize};
 /// An operation that the guest agent performs itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum GuestOperation {
-    /// Writes `Vec<ProcessInfo>`.
+    /// Lists the container's processes. Writes a `Vec<ProcessInfo>`.
     Processes,
-    /// Writes `Vec<FileChange>`, in the order of paths.
+    /// Lists the changes to the image. Writes a `Vec<FileChange>`, sorted by path.
     Changes,
-    /// Writes a [`PathInfo`].
+    /// Stats `path`. Writes a [`PathInfo`].
     Look { path: String },
-    /// Writes a tar archive. Its names begin with the last part of `path`. What is mounted below that
-    /// is an empty directory in it, unless it is a volume.
+    /// Writes a tar archive of `path`. Entry names begin with the last component of `path`. Mounts
+    /// below `path` other than volumes are archived as empty directories.
     Pack { path: String },
     /// Reads a tar archive and unpacks it into the directory `path`.
     Unpack {
         path: String,
-        /// A directory is never replaced by anything else, nor anything else by one.
+        /// Refuse to replace a directory with a non-directory, or the reverse.
         keep_kinds: bool,
-        /// Whose the files become, as Docker names a user; `None` leaves what the archive says.
+        /// The owner of the extracted files, as a Docker user string. `None` keeps the owners in
+        /// the archive.
         owner: Option<String>,
     },
-    /// Writes a tar archive of all files that are the container's own. Its names begin at the root.
+    /// Writes a tar archive of the container's root file system, without mounts. Entry names are
+    /// relative to the root.
     Export,
-    /// Writes what differs from the image as a tar archive, as a layer of images has it.
+    /// Writes the changes to the image as a tar archive, in the image layer format.
     PackChanges,
     /// An operation on pushed files.
     Files(FilesOperation),
-    /// Relays its input and output to a Unix socket, once that accepts connections. It updates the
-    /// socket's modification time, so that the server can tell when it was last used.
+    /// Relays the operation's input and output to a Unix socket, once the socket accepts
+    /// connections. Also updates the socket's modification time, so that the server can see when it
+    /// was last used.
     Connect { path: String },
-    /// As `Unpack`, in a stopped container that lacks some of its mounts. For each forwarded mount, in
-    /// order, it writes a length (32 bits, little-endian) and a tar archive of the entries below it.
+    /// Like `Unpack`, for a stopped container that lacks some of its mounts. For each forwarded
+    /// mount, in order, writes a length (32 bits, little-endian) and a tar archive of the entries
+    /// below that mount.
     UnpackOffline {
         path: String,
         keep_kinds: bool,
@@ -48,7 +52,7 @@ pub enum GuestOperation {
 }
 
 impl GuestOperation {
-    /// Whether it is part of a copy into the mounts of a stopped container.
+    /// Whether the operation is part of a copy into the mounts of a stopped container.
     pub const fn is_offline_copy(&self) -> bool {
         matches!(
             self,
@@ -61,7 +65,8 @@ impl GuestOperation {
     }
 }
 
-/// The limit on the entries that one `UnpackOffline` forwards. The guest holds them in memory.
+/// Maximum total size of the entries that one `UnpackOffline` forwards. The guest holds them in
+/// memory.
 pub const FORWARDED_MAX: usize = 16 << 20;
 
 /// A mount of a stopped container.
@@ -73,9 +78,10 @@ pub struct OfflineMount {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OfflineAccess {
-    /// The inspection has it mounted.
+    /// The mount is present during the offline inspection.
     Direct,
-    /// It is on a shared volume. `is_new` if the first start has yet to populate it from the image.
+    /// The mount is on a shared volume. `is_new` means that the container's first start has yet to
+    /// populate the volume from the image.
     Forwarded {
         is_new: bool,
     },
@@ -86,28 +92,29 @@ pub enum OfflineAccess {
 /// A process of the container.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProcessInfo {
-    /// In the container's own numbering, where 0 is outside of it.
+    /// The PID in the container's PID namespace. In `parent`, 0 means a process outside the
+    /// container.
     pub pid: u32,
     pub parent: u32,
     pub uid: u32,
-    /// As the container's passwd names it; the number if it does not.
+    /// The user name from the container's passwd file, or the numeric UID if there is no entry.
     pub user: String,
     pub cpu_ns: u64,
-    /// How long it runs.
+    /// Time since the process started.
     pub age_ns: u64,
-    /// Such as `pts/0`; empty without one.
+    /// The controlling terminal, such as `pts/0`. Empty if there is none.
     pub terminal: String,
-    /// The kernel's letter.
+    /// The kernel's state letter, such as `R` or `S`.
     pub state: char,
     pub nice: i8,
     pub resident: Bytes,
     pub size: Bytes,
     pub name: String,
-    /// The whole command line; the name in brackets if there is none.
+    /// The full command line or, if that is empty, the process name in brackets.
     pub command: String,
 }
 
-/// What differs from the image.
+/// A file that differs from the image.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileChange {
     pub path: String,
@@ -123,13 +130,13 @@ pub enum ChangeKind {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PathInfo {
-    /// The path's last part.
+    /// The last component of the path.
     pub name: String,
     pub size: u64,
-    /// As `stat` gives it, with the kind.
+    /// The `st_mode` value, including the file type bits.
     pub mode: u32,
     /// Seconds and nanoseconds since 1970 UTC.
     pub modified: (i64, u32),
-    /// Where a link leads to in the end; empty for anything else.
+    /// The fully resolved target of a symlink. Empty for other file types.
     pub link_target: String,
 }

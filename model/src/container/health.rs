@@ -5,38 +5,38 @@
 
 use serde::{Deserialize, Serialize};
 
-/// A command that says whether the container is well: it is if the code is 0.
+/// A command that checks the container's health. Exit code 0 means healthy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HealthCheck {
     /// Program and arguments.
     pub command: Vec<String>,
-    /// From the end of one check to the next.
+    /// Time from the end of one check to the start of the next.
     pub interval_ms: u64,
-    /// A check that takes longer has failed.
+    /// A check that runs longer than this fails.
     pub timeout_ms: u64,
-    /// Failures in this time after the start do not count, until one check succeeded.
+    /// Failures during this period after the start are ignored, until the first successful check.
     pub start_period_ms: u64,
-    /// In place of the interval during that time.
+    /// The interval between checks during the start period.
     pub start_interval_ms: u64,
-    /// So many failures in a row make it unhealthy.
+    /// Number of consecutive failures after which the container is unhealthy.
     pub retries: u32,
 }
 
 impl HealthCheck {
-    /// Docker's, where nothing is said.
+    /// Docker's defaults.
     pub const INTERVAL_MS: u64 = 30_000;
     pub const TIMEOUT_MS: u64 = 30_000;
     pub const START_INTERVAL_MS: u64 = 5_000;
     pub const RETRIES: u32 = 3;
-    /// Checks that are remembered.
+    /// Number of check results that are retained.
     pub const LOG_MAX: usize = 5;
-    /// Of what each said.
+    /// Maximum bytes of output that are retained per check.
     pub const OUTPUT_MAX: usize = 4096;
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Health {
-    /// No check has succeeded yet, and too few have failed.
+    /// No check has succeeded yet, and fewer than `retries` have failed.
     #[default]
     Starting,
     Healthy,
@@ -53,23 +53,23 @@ impl Health {
     }
 }
 
-/// How a container stands, with the last checks.
+/// A container's health status, with its latest check results.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HealthReport {
     pub health: Health,
-    /// Failures in a row.
+    /// Number of consecutive failures.
     pub failing: u32,
-    /// Oldest first, at most [`HealthCheck::LOG_MAX`].
+    /// The latest results, oldest first. At most [`HealthCheck::LOG_MAX`].
     pub log: Vec<CheckResult>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckResult {
-    /// By the guest's clock, nanoseconds since 1970 UTC.
+    /// Start time by the guest's clock, in nanoseconds since 1970 UTC.
     pub began_ns: u64,
     pub ended_ns: u64,
-    /// -1 if it was given up.
+    /// The exit code, or -1 if the check timed out or could not start.
     pub code: i32,
-    /// The first [`HealthCheck::OUTPUT_MAX`] bytes.
+    /// The first [`HealthCheck::OUTPUT_MAX`] bytes of output.
     pub output: String,
 }

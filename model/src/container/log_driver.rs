@@ -5,12 +5,12 @@ use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LogDriver {
-    /// Kept beside the container for `docker logs`; of each run the newest so many bytes, `None` for
-    /// as much as its host allows.
+    /// Output is stored with the container for `docker logs`. `most` is the number of newest bytes
+    /// retained per run, or `None` for the host's limit.
     Kept {
         most: Option<Bytes>,
     },
-    /// Only for those who are attached.
+    /// Output goes only to attached clients.
     None,
     Syslog(Box<Syslog>),
 }
@@ -21,14 +21,14 @@ impl Default for LogDriver {
     }
 }
 
-/// Lines go to a syslog server as well.
+/// Settings for also sending output lines to a syslog server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Syslog {
     pub server: SyslogServer,
-    /// Number of the facility, 0 to 23.
+    /// The syslog facility number, 0 to 23.
     pub facility: u8,
     pub format: SyslogFormat,
-    /// Names the sender; what Docker puts into braces is filled in already.
+    /// The syslog tag, with Docker's `{{…}}` template placeholders already expanded.
     pub tag: String,
 }
 
@@ -43,7 +43,7 @@ pub enum SyslogServer {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SyslogFormat {
-    /// RFC 3164 with the local time's seconds.
+    /// Like RFC 3164, but without the host name.
     #[default]
     Plain,
     Rfc3164,

@@ -49,16 +49,17 @@ use std::sync::Arc;
 #[doc(hidden)]
 pub use crate::compat::in_container::*;
 
-/// Label of a container that says how its machine begins; [`COLD_BOOT`] is its only value.
+/// Container label that selects how the VM boots. [`COLD_BOOT`] is its only value.
 pub const BOOT_LABEL: &str = "berth.boot";
-/// The machine boots by itself, and shares nothing with others, not even the layout of its kernel.
+/// The VM boots from scratch instead of from a template, so it shares nothing with other VMs, not
+/// even its kernel's memory layout.
 pub const COLD_BOOT: &str = "cold";
 
-/// A warning for each `berth.*` label that has no effect on a container. The labels under `berth.ha`
-/// are validated when it is created.
+/// Returns a warning for each `berth.*` label that has no effect on a container. The labels under
+/// `berth.ha` are validated when the container is created.
 pub fn label_warnings(labels: &BTreeMap<String, String>) -> Vec<String> {
     const READ: [&str; 3] = ["boot", "cluster", "ha"];
-    // Inspect adds these. They come back together when a client re-creates a container.
+    // `docker inspect` adds these labels, and a client that re-creates a container copies them all.
     const SHOWN: [&str; 3] = ["host", "datastore", "delta-replaced"];
     let is_copied = labels.contains_key("berth.host") && labels.contains_key("berth.datastore");
     let is_known = |name: &str| {
@@ -80,42 +81,44 @@ pub fn label_warnings(labels: &BTreeMap<String, String>) -> Vec<String> {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContainerVm {
     pub id: ContainerId,
-    /// Without the slash that Docker puts before it. Unique in the endpoint.
+    /// The name without Docker's leading slash. Unique in the endpoint.
     pub name: String,
     pub spec: Arc<ContainerSpec>,
     pub state: VmState,
     /// The epoch of the latest start, `Epoch(0)` before the first.
     pub epoch: Epoch,
-    /// Holds delta disk and output; chosen at create.
+    /// The datastore for the delta disk and the log, chosen at creation.
     pub datastore: Option<DatastoreId>,
-    /// Where it last ran.
+    /// The host on which the VM last ran.
     pub last_host: Option<HostId>,
-    /// What its cpu and memory are bound to while it is on a host.
+    /// The NUMA nodes to which the VM's CPUs and memory are bound while it is on a host.
     pub numa: NumaNodes,
-    /// The reservation that it is made on; given up when it is placed there.
+    /// The reservation that the VM was created on. It is released when the VM is placed.
     pub reservation: Option<ReservationId>,
-    /// It runs, and is being ended for one of a higher priority; then it waits for a place again.
+    /// The running VM is being preempted by a higher-priority request. Once it stops, it waits for
+    /// placement again.
     pub displaced: bool,
-    /// The run whose processes are halted; of no meaning once that is over.
+    /// The epoch of the paused run. Meaningless after that run has ended.
     pub paused: Option<Epoch>,
     pub restarts: Restarts,
-    /// It never ran, but an offline inspection created files on its datastore.
+    /// The VM never ran, but an offline inspection has created files on its datastore.
     pub visited: bool,
-    /// Of the latest run, if it is checked.
+    /// Health of the latest run, if the container has a health check.
     pub health: Option<Health>,
-    /// It runs, and is being ended to run again: a client restarts it. Snapshots hold this and the next
-    /// apart.
+    /// The running VM is being stopped because a client restarts it. Snapshots store this field and
+    /// the next separately.
     #[serde(skip)]
     pub comes_back: bool,
-    /// When the run before the one that it is placed for ended.
+    /// End time of the run that preceded the currently placed run.
     #[serde(skip)]
     pub ended_before: Option<Timestamp>,
-    /// Where its latest runs in a row ended, and how many at each, oldest first; only while its restart policy
-    /// starts it again and its labels count that. Snapshots hold it apart.
+    /// The hosts on which the latest consecutive runs ended, each with its number of runs, oldest
+    /// first. Tracked only while the restart policy restarts the VM and its HA labels limit the
+    /// attempts. Snapshots store this field separately.
     #[serde(skip)]
     pub failed_on: Box<[(HostId, u32)]>,
-    /// The cluster in which it was created, if it was relocated before its first start. Snapshots
-    /// store it separately.
+    /// The cluster in which the VM was created, if it was relocated before its first start.
+    /// Snapshots store this field separately.
     #[serde(skip)]
     pub relocated_from: Option<ClusterId>,
     pub meta: Meta,
@@ -126,12 +129,12 @@ impl ContainerVm {
         self.meta.endpoint
     }
 
-    /// Whether its processes are halted, or are to be.
+    /// Whether the current run is paused or being paused.
     pub fn is_paused(&self) -> bool {
         matches!(self.state, VmState::Running { .. }) && self.paused == Some(self.epoch)
     }
 
-    /// Whether its last run has ended and its restart policy brings the next.
+    /// Whether the last run has ended and the restart policy is starting the next.
     pub fn is_restarting(&self) -> bool {
         match &self.state {
             VmState::Exited { .. } => self.restarts.due.is_some(),
@@ -143,7 +146,8 @@ impl ContainerVm {
         }
     }
 
-    /// What rules select by: the object's labels, else the container's.
+    /// Returns the labels that rules match: the object's labels or, if there are none, the
+    /// container's.
     pub fn labels(&self) -> &BTreeMap<String, String> {
         if self.meta.labels.is_empty() { &self.spec.labels } else { &self.meta.labels }
     }
@@ -151,19 +155,21 @@ impl ContainerVm {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum VmState {
-    /// Created by a client; no datastore chosen yet. `refused` says why the last plan found none.
+    /// Created by a client, and waiting for a datastore. `refused` explains why the last placement
+    /// attempt failed.
     Pending {
         refused: Option<Explanation>,
     },
-    /// On its datastore, never started or taken back before it started.
+    /// Placed on a datastore, and either never started or stopped before its first run began.
     Created,
-    /// To be started; no host chosen yet. `refused` says why the last plan found none; `ended` is
-    /// how its last run ended, if it ever ran: a stop takes it back there.
+    /// Waiting for a host in order to start. `refused` explains why the last placement attempt
+    /// failed. `ended` is the previous run, if any, which a stop restores as the `Exited` state.
     Waiting {
         refused: Option<Explanation>,
         ended: Option<FinishedRun>,
     },
-    /// Placed; its node has not yet said that the process runs.
+    /// Placed on a host, whose node has not yet reported that the process is running. `charge` is
+    /// the CPU and memory allocated there.
     Starting {
         host: HostId,
         charge: Resources,
@@ -180,9 +186,9 @@ pub enum VmState {
         started_at: Option<Timestamp>,
         finished_at: Timestamp,
     },
-    /// Its name is free again; `host`, if chosen, ends what runs and discards what is stored.
-    /// `charge` is what it still holds there; `exit` is how its last run ended, for those who
-    /// wait for it.
+    /// Being removed. The name is already free for reuse. `host`, once chosen, kills any running VM
+    /// and deletes its files. `charge` is the VM's remaining allocation on that host. `exit` is the
+    /// result of the last run, for waiting clients.
     Removing {
         host: Option<HostId>,
         charge: Option<Resources>,
@@ -191,7 +197,7 @@ pub enum VmState {
 }
 
 impl VmState {
-    /// The host on which cpu and memory are charged, and how much.
+    /// Returns the host on which CPU and memory are allocated, and the amounts.
     pub fn charged(&self) -> Option<(HostId, Resources)> {
         match self {
             VmState::Starting { host, charge, .. } | VmState::Running { host, charge, .. } => {
@@ -205,7 +211,7 @@ impl VmState {
         }
     }
 
-    /// Whether its run has been ordered to end, and has not ended yet.
+    /// Whether the run has been ordered to stop and has not stopped yet.
     pub const fn is_stopping(&self) -> bool {
         match self {
             VmState::Starting { stop, .. } | VmState::Running { stop, .. } => stop.is_some(),
@@ -217,7 +223,8 @@ impl VmState {
         }
     }
 
-    /// Whether its volumes are its own meanwhile: no other may write them, nor read what it writes.
+    /// Whether the VM holds its volumes in this state. No other VM may then write those volumes, or
+    /// read the volumes that this VM writes.
     pub const fn holds_volumes(&self) -> bool {
         match self {
             VmState::Waiting { .. } | VmState::Starting { .. } | VmState::Running { .. } => true,
@@ -226,7 +233,7 @@ impl VmState {
         }
     }
 
-    /// One word for tables, metrics and logs.
+    /// Returns the state's name for tables, metrics and logs.
     pub const fn name(&self) -> &'static str {
         match self {
             VmState::Pending { .. } => "pending",
@@ -243,13 +250,13 @@ impl VmState {
         ["pending", "created", "waiting", "starting", "running", "exited", "removing"];
 }
 
-/// How a running container VM is to be stopped: the signal, then after the grace SIGKILL, then
-/// the power goes off.
+/// How to stop a running container VM: send the signal, send SIGKILL after the grace period, then
+/// power off.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StopOrder {
     /// Linux signal number, 1 to 64.
     pub signal: u8,
-    /// Seconds between signal and SIGKILL; `None` waits for ever.
+    /// Seconds between the signal and SIGKILL. `None` waits indefinitely.
     pub grace_seconds: Option<u32>,
 }
 
@@ -268,7 +275,7 @@ pub struct Exit {
 /// The error of [`Exit::lost_with_host`]. Schedulers recognise it, so it never changes.
 const LOST_WITH_HOST: &str = "the VM stopped without an exit status while its node was down";
 
-/// The same for [`Exit::lost_disk`].
+/// The error of [`Exit::lost_disk`]. Schedulers recognise it, so it never changes.
 const LOST_DISK: &str = "the VM was stopped because NFS no longer served its open disks";
 
 /// Part of the error of a run whose cached writes were not flushed. Schedulers match it, so it never
@@ -276,7 +283,7 @@ const LOST_DISK: &str = "the VM was stopped because NFS no longer served its ope
 const WRITES_MAY_BE_LOST: &str = "recent writes may be lost";
 
 impl Exit {
-    /// The same exit, with an error that says why cached writes were not flushed.
+    /// Returns this exit with an error that explains why cached writes were not flushed.
     pub fn not_flushed(self, reason: &str) -> Exit {
         Exit { error: format!("{reason}; {WRITES_MAY_BE_LOST}"), ..self }
     }
@@ -286,7 +293,8 @@ impl Exit {
         self.error.contains(WRITES_MAY_BE_LOST) || self.code == 255 && !self.error.is_empty()
     }
 
-    /// Of a VM that its node ended because an NFS server had dropped the locks on its disks.
+    /// The exit of a VM that its node killed because an NFS server had dropped the locks on its
+    /// disks.
     pub fn lost_disk() -> Exit {
         Exit { code: 255, oom_killed: false, error: LOST_DISK.to_owned() }
     }
@@ -295,7 +303,8 @@ impl Exit {
         self.error == LOST_DISK
     }
 
-    /// Of a VM that was gone, with no exit status, when its node started: usually the host has rebooted.
+    /// The exit of a VM that was missing, with no exit status, when its node started. Usually the
+    /// host has rebooted.
     pub fn lost_with_host() -> Exit {
         Exit { code: 255, oom_killed: false, error: LOST_WITH_HOST.to_owned() }
     }
@@ -314,15 +323,16 @@ pub struct FinishedRun {
     pub finished_at: Timestamp,
 }
 
-/// What was asked for, image defaults merged in.
+/// The requested configuration of a container, merged with the image's defaults.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContainerSpec {
     pub image: ImageId,
-    /// The image as the client named it.
+    /// The image reference that the client specified.
     pub image_reference: String,
     pub entrypoint: Vec<String>,
     pub command: Vec<String>,
-    /// `NAME=value`, the image's first, the client's replacing same names.
+    /// `NAME=value` entries, starting with the image's. A client's entry replaces an image entry
+    /// with the same name.
     pub environment: Vec<String>,
     pub working_directory: String,
     /// `""`, `user`, `uid`, `user:group`, `uid:gid`.
@@ -331,18 +341,18 @@ pub struct ContainerSpec {
     pub domain_name: String,
     pub tty: bool,
     pub open_stdin: bool,
-    /// Close stdin when the first client that attached to it leaves.
+    /// Close stdin when the first client that attached to it disconnects.
     pub stdin_once: bool,
-    /// Linux signal number that asks the process to end.
+    /// Linux number of the signal that asks the process to stop.
     pub stop_signal: u8,
-    /// Grace of a stop that names none; Docker's default is 10.
+    /// Grace period for a stop that specifies none. Docker's default is 10.
     pub stop_timeout_seconds: Option<u32>,
     pub demand: Demand,
     pub network: NetworkMode,
-    /// Removed by the control plane once it has exited.
+    /// Whether the control plane removes the container after it exits.
     pub auto_remove: bool,
-    /// Declared by the image or the client: paths, which live in the delta disk, volumes and devices.
-    /// Read them with [`Self::mounts`].
+    /// Encoded mounts from the image or the client: plain paths, which are stored on the delta
+    /// disk, volumes and devices. Read them with [`Self::mounts`].
     pub volumes: Vec<String>,
     pub exposed_ports: Vec<String>,
     /// `NAME -> address` lines for /etc/hosts.
@@ -351,13 +361,13 @@ pub struct ContainerSpec {
     pub dns_search: Vec<String>,
     pub shm_size: Bytes,
     pub labels: BTreeMap<String, String>,
-    /// Read it with [`Self::confinement`].
+    /// Use [`Self::confinement`] to read this field.
     pub confinement: Option<Box<Confinement>>,
     pub restart: RestartPolicy,
     pub health: Option<Box<HealthCheck>>,
     pub log: LogDriver,
-    /// The body of the Docker create request, kept to the letter for inspect until an update
-    /// changes what it shows; empty if the container VM was made through `/v1`.
+    /// The verbatim body of the Docker create request, for inspect. An update rewrites it. Empty if
+    /// the container VM was created through `/v1`.
     pub docker_request: String,
 }
 
@@ -370,8 +380,8 @@ impl ContainerSpec {
         self.volumes.iter().map(|text| Mount::read(text))
     }
 
-    /// The volumes that it mounts directly, each once, and whether it writes them. See also
-    /// [`Self::shared_volumes`].
+    /// Returns the distinct volumes that the container mounts directly, each with whether it is
+    /// writable. See also [`Self::shared_volumes`].
     pub fn mounted(&self) -> BTreeMap<VolumeId, bool> {
         let mut mounted = BTreeMap::new();
         for mount in self.mounts() {
@@ -384,7 +394,8 @@ impl ContainerSpec {
         mounted
     }
 
-    /// Whether it can write to storage that outlives it: a volume of any kind, or a live mount.
+    /// Whether the container can write to storage that outlives it: a volume of any kind, or a live
+    /// mount.
     pub fn writes_volume(&self) -> bool {
         self.mounts().any(|mount| matches!(mount, Mount::Volume(it) if !it.read_only))
     }
@@ -398,19 +409,19 @@ impl ContainerSpec {
         volume.anonymous && !is_named
     }
 
-    /// What may change while it runs.
+    /// Returns the limits that can be changed while the container runs.
     pub fn limits(&self) -> Limits {
         let confinement = self.confinement();
         Limits {
             memory: Some(self.demand.memory),
-            // Whole virtual CPUs are their own limit.
+            // A whole number of vCPUs needs no cgroup limit.
             cpu: Some(self.demand.cpu).filter(|cpu| !cpu.0.is_multiple_of(1000) && cpu.0 > 0),
             pids: confinement.pids_limit,
             cpus: confinement.cpus.clone(),
         }
     }
 
-    /// How much text there is in it: all that makes one larger than another.
+    /// Estimates the encoded size of the spec's variable-length fields.
     pub fn text_bytes(&self) -> usize {
         let lists = [
             &self.entrypoint,
@@ -429,7 +440,7 @@ impl ContainerSpec {
             &self.domain_name,
             &self.docker_request,
         ];
-        // Each has its length before it.
+        // Add 8 bytes for each string's length prefix.
         let size = |text: &String| text.len() + 8;
         let pair = |(one, other): (&String, &String)| size(one) + size(other);
         lists.iter().flat_map(|list| list.iter()).map(size).sum::<usize>()
@@ -449,12 +460,12 @@ pub enum NetworkMode {
     None,
     /// Outbound connections only, through the hypervisor's user-mode network.
     Egress,
-    /// On networks of its endpoint, by the host's switch.
+    /// Attached to networks of the container's endpoint, through the host's switch.
     Attached(Box<Attachments>),
 }
 
 impl NetworkMode {
-    /// The same with empty attachments, for those who only want to know the kind.
+    /// Returns the mode with empty attachments, for callers that need only its kind.
     pub fn kind(&self) -> NetworkMode {
         match self {
             NetworkMode::None => NetworkMode::None,

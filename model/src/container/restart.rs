@@ -7,17 +7,18 @@ use serde::{Deserialize, Serialize};
 pub enum RestartPolicy {
     #[default]
     No,
-    /// After an end with another code than 0; so many times at most, `None` without end.
+    /// Restart after a non-zero exit. `most` is the maximum number of restarts, or `None` for no
+    /// limit.
     OnFailure {
         most: Option<u32>,
     },
     Always,
-    /// The same here: who was stopped stays down until a client starts it.
+    /// Equivalent to `Always` in berth: a stopped container stays stopped until a client starts it.
     UnlessStopped,
 }
 
 impl RestartPolicy {
-    /// Docker's name.
+    /// Returns Docker's name for the policy.
     pub const fn name(self) -> &'static str {
         match self {
             RestartPolicy::No => "no",
@@ -28,15 +29,16 @@ impl RestartPolicy {
     }
 }
 
-/// What was done under a restart policy since a client last started the container.
+/// The restart policy's state since a client last started the container.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Restarts {
-    /// How often it was, or is to be, started again.
+    /// Number of restarts, including a pending restart.
     pub count: u32,
-    /// How long the latest of them waits; the next waits twice as long.
+    /// The backoff delay of the latest restart. The next delay is twice as long.
     pub pause_ms: u32,
-    /// It has ended and is started again once the fleet's time is there.
+    /// The fleet time at which the exited container will be restarted.
     pub due: Option<Timestamp>,
-    /// A client sent it a signal that is meant to end it.
+    /// A client has sent a signal that is meant to stop the container, which suppresses the
+    /// restart.
     pub held: bool,
 }

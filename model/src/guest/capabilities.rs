@@ -1,15 +1,15 @@
-//! Linux capabilities: their names, sets of them, and those that Docker gives by default.
+//! Linux capabilities: their names, capability sets, and Docker's default set.
 
 use serde::{Deserialize, Serialize};
 
-/// A set of Linux capabilities, one bit each by the kernel's numbers.
+/// A set of Linux capabilities. Each bit position is the kernel's capability number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Capabilities(pub u64);
 
 impl Capabilities {
     pub const NONE: Capabilities = Capabilities(0);
     pub const ALL: Capabilities = Capabilities((1 << CAPABILITY_NAMES.len()) - 1);
-    /// What Docker gives a container by default.
+    /// Docker's default capabilities for a container.
     pub const DOCKER_DEFAULT: Capabilities = Capabilities(
         1 << 0 // CHOWN
             | 1 << 1 // DAC_OVERRIDE
@@ -27,7 +27,8 @@ impl Capabilities {
             | 1 << 31, // SETFCAP
     );
 
-    /// The capability called `name`, with or without `CAP_`, in any case.
+    /// Looks up a capability by name. The name is case-insensitive, and the `CAP_` prefix is
+    /// optional.
     pub fn named(name: &str) -> Option<Capabilities> {
         let upper = name.to_ascii_uppercase();
         let bare = upper.strip_prefix("CAP_").unwrap_or(&upper);

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!  node                                     agent (PID 1)
-//!       ◄── Ready{standing: Idle} ───────         once a node says hello
+//!       ◄── Ready{standing: Idle} ───────         after a node's hello
 //!       ─── Clock, Entropy ──────────────►
 //!       ─── Setup(GuestSpec) ────────────►        mounts, network, process
 //!       ◄── Started | StartFailed | SetupFailed
@@ -13,7 +13,8 @@
 //!       ─── PowerOff ────────────────────►        the acknowledgement
 //! ```
 //!
-//! Each exec process has its own message exchange, see [`crate::container::exec`].
+//! Each exec process has its own message exchange, see [`crate::container::exec`]. Its messages are
+//! carried in the `say` and `said` fields of the `Exec` variants.
 //!
 //! A VM that is booted in advance first gets a warm-up (`Rehearse`). It is idle again once it sends
 //! `Rehearsed`.
@@ -54,17 +55,17 @@ use serde::{Deserialize, Serialize};
 #[doc(hidden)]
 pub use crate::compat::in_guest::*;
 
-/// Versions of this protocol that this build speaks.
+/// The range of protocol versions that this build supports.
 pub const PROTOCOL_MIN: u16 = 3;
 pub const PROTOCOL_MAX: u16 = 9;
-/// The first version whose agents know `Halt`.
+/// The first version whose agents support `Halt`.
 pub const HALTS_SINCE: u16 = 4;
-/// The first version whose agents take a `Clock` gently while their container runs. Those before set the
-/// clock each time, be it by a moment back.
+/// The first version whose agents slew the clock on `Clock` while their container runs. Earlier
+/// agents step the clock each time, even backwards.
 pub const CLOCKS_SINCE: u16 = 4;
 /// The first version whose agents mount volumes.
 pub const VOLUMES_SINCE: u16 = 4;
-/// The first version whose agents know `SetNics`.
+/// The first version whose agents support `SetNics`.
 pub const NICS_SINCE: u16 = 5;
 /// The first version with devices, volume subpaths and `ReadModule`.
 pub const DEVICES_SINCE: u16 = 6;
@@ -89,16 +90,16 @@ pub const UNASSIGNED_MAC: [u8; 6] = [0x52, 0x54, 0x00, 0x00, 0x00, 0x00];
 /// First argument of the agent's executable when it runs as the warm-up process.
 pub const WARM_UP_ARGUMENT: &str = "--rehearsal";
 
-/// How many bytes of stdin a node may have sent beyond what the process took. The first credit is
-/// this much; [`GuestToHost::StdinCredit`] raises it.
+/// Maximum number of stdin bytes that a node may send beyond the bytes that the process has
+/// consumed. This is also the initial credit, which [`GuestToHost::StdinCredit`] raises.
 pub const STDIN_WINDOW: u64 = 256 << 10;
-/// Most bytes of one `StdinData`: with its header it is one frame of the channel.
+/// Maximum payload of one `StdinData`. With its header, such a message fits in one channel frame.
 pub const STDIN_DATA_MAX: usize = 32_000;
-/// Most bytes of one [`ModuleChunk`].
+/// Maximum payload of one [`ModuleChunk`].
 pub const MODULE_CHUNK_MAX: usize = 128 << 10;
-/// What the log may grow beyond its credit: the exit record.
+/// Bytes by which the log may exceed its credit, to hold the exit record.
 pub const LOG_RESERVE: u64 = 256;
-/// How long an ended container VM waits for `PowerOff`.
+/// How long a container VM waits for `PowerOff` after its process has exited.
 pub const LINGER_SECONDS: u64 = 60;
 /// How long a guest waits for NFS servers to accept its cached writes. This covers the failover of
 /// a file server.
@@ -106,65 +107,70 @@ pub const FLUSH_SECONDS: u64 = 120;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HostToGuest {
-    /// What to run. Taken once in a guest's life.
+    /// The container to run. A guest accepts only one `Setup`.
     Setup(Box<GuestSpec>),
-    /// Nanoseconds since 1970 UTC. Before `Setup` the wall clock is set; afterwards it follows, by and by
-    /// where it is off by little.
+    /// The host's time, in nanoseconds since 1970 UTC. Before `Setup`, the guest steps its wall
+    /// clock. Afterwards, it slews the clock if the offset is small.
     Clock { unix_ns: u64 },
-    /// At least 32 random bytes for the kernel's pool; a guest restored from a template needs them
-    /// before anything else.
+    /// At least 32 random bytes for the kernel's entropy pool. A guest that was restored from a
+    /// template needs them before anything else.
     Entropy { bytes: Vec<u8> },
-    /// At most [`STDIN_DATA_MAX`] bytes, within the credit.
+    /// Stdin data: at most [`STDIN_DATA_MAX`] bytes, within the credit.
     StdinData {
         #[serde(with = "bytes")]
         bytes: Vec<u8>,
     },
-    /// No more stdin. With a terminal this has no effect, as with Docker.
+    /// Closes stdin. As in Docker, this has no effect with a terminal.
     StdinEof,
-    /// The terminal's size; of no effect without one.
+    /// Resizes the terminal. Ignored if the process has no terminal.
     Resize { rows: u16, columns: u16 },
-    /// To the container's main process. As PID 1 of its namespace it does not hear signals that it
-    /// has no handler for, SIGKILL and SIGSTOP apart; in its first moments they wait for one.
+    /// Sends a signal to the container's main process. As PID 1 of its namespace, the process
+    /// ignores signals without a handler, except SIGKILL and SIGSTOP. Shortly after the start, a
+    /// signal is deferred until a handler is installed.
     Signal { number: u8 },
-    /// The log may grow to this many bytes.
+    /// Lets the log grow to `upto` bytes.
     LogCredit { upto: u64 },
-    /// Answer with `Stats`.
+    /// Requests a `Stats` message.
     SampleStats,
-    /// Ends everything, unmounts and cuts the power. After `Exited` it is the acknowledgement.
+    /// Kills all processes, unmounts the disks and powers off. After `Exited`, this also
+    /// acknowledges the exit.
     PowerOff,
-    /// Halts the container's processes, or lets them go on. Answered with `Frozen`. The agent goes on
-    /// serving, and so does the clock.
+    /// Freezes or thaws the container's processes. Answered with `Frozen`. The agent and the
+    /// guest's clock keep running.
     Freeze { frozen: bool },
-    /// To a process beside the main one; `exec` is a number that the node drew for it.
+    /// A message (`say`) for an exec process. `exec` is the ID that the node allocated for the
+    /// process.
     Exec { exec: u32, say: ToExec },
-    /// Other limits of the running container.
+    /// Updates the limits of the running container.
     Limit(Box<Limits>),
-    /// Runs a container of nothing on scratch disks, without a log, and forgets it: whatever comes next
-    /// finds its way warm. Only before `Setup`; answered with `Rehearsed`.
+    /// Warm-up: runs an empty container on scratch disks, without a log, and discards it, so that
+    /// the real container starts with warm caches. Valid only before `Setup`. Answered with
+    /// `Rehearsed`.
     Rehearse(Box<GuestSpec>),
-    /// Halts the container's processes for at most so long, or lets them go on at once if that is zero;
-    /// said again, the time begins anew. Answered with `Frozen`. What `Freeze` holds stays held, and a
-    /// signal ends it.
+    /// Freezes the container's processes for at most `seconds`, or ends the halt if that is zero.
+    /// Repeating the message restarts the timer, and a `Signal` ends the halt. A container that
+    /// `Freeze` has paused stays frozen. Answered with `Frozen`.
     Halt { seconds: u16 },
-    /// The volume's disk has this size now; its file system is to fill it.
+    /// The volume's disk has grown to `size`. The agent grows the file system to fill it.
     GrowVolume { volume: VolumeId, size: Bytes },
-    /// Lets nothing be written to the volume for at most so long, or lets it go on at once if that is zero.
-    /// Answered with `VolumeFrozen`.
+    /// Blocks writes to the volume for at most `seconds`, or thaws it if that is zero. Answered
+    /// with `VolumeFrozen`.
     FreezeVolume { volume: VolumeId, seconds: u16 },
-    /// All NICs that the container is to have: once before `Setup`, and whenever they change. Answered with
-    /// `NicsSet`.
+    /// The complete set of the container's NICs. Sent once before `Setup`, and on every change.
+    /// Answered with `NicsSet`.
     SetNics(Box<GuestNics>),
     /// The answer to `ReadModule`.
     Module(Box<ModuleChunk>),
-    /// As `PowerOff`, but no exit is recorded, so the run counts as lost with its host.
+    /// Like `PowerOff`, but no exit is recorded, so the run counts as lost with its host.
     HostShutdown,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum GuestToHost {
-    /// The agent is there; first message to each node process.
+    /// The agent is ready. Sent once to each new node process. `standing` is the guest's current
+    /// status.
     Ready {
-        /// As `uname -r` prints it.
+        /// The kernel release, as printed by `uname -r`.
         kernel: String,
         /// Version of the agent.
         agent: String,
@@ -173,24 +179,24 @@ pub enum GuestToHost {
         standing: GuestStatus,
     },
     Started {
-        /// In the guest's own numbering.
+        /// The PID in the guest's root PID namespace.
         pid: u32,
         /// Wall clock, nanoseconds since 1970 UTC.
         time_ns: u64,
     },
     StartFailed(StartFailure),
-    /// The container's surroundings could not be made; the text says what and why.
+    /// The container's mounts, network or cgroup could not be set up. `text` describes the failure.
     SetupFailed {
         text: String,
     },
-    /// Stdin may be sent up to this many bytes in all, counted over the container's life.
+    /// Raises the stdin credit to `upto` bytes, counted from the container's start.
     StdinCredit {
         upto: u64,
     },
     Stats(Box<Sample>),
-    /// The process ended, all output is in the log port, the disks are unmounted.
+    /// The process has exited, all output is written to the log port, and the disks are unmounted.
     Exited(ExitStatus),
-    /// The container's processes are halted, or go on.
+    /// The container's processes have been frozen or thawed.
     Frozen {
         frozen: bool,
     },
@@ -198,35 +204,37 @@ pub enum GuestToHost {
         exec: u32,
         said: FromExec,
     },
-    /// After each health check, and after `Ready` if there was one.
+    /// Sent after each health check, and after `Ready` if the container has a health check.
     Health(Box<HealthReport>),
     /// The warm-up has finished, and the agent is idle again.
     Rehearsed,
-    /// `false` also where it could not be frozen.
+    /// The volume has been frozen or thawed. `frozen` is also `false` if the freeze failed.
     VolumeFrozen {
         volume: VolumeId,
         frozen: bool,
     },
-    /// The container has these NICs, and no others.
+    /// Acknowledges `SetNics` with the slots of all NICs that the container has.
     NicsSet {
         slots: Vec<u8>,
     },
-    /// Answered with `Module`. A busy node may drop it; the guest then asks again.
+    /// Requests a chunk of a kernel module. Answered with `Module`. A busy node may drop the
+    /// request, and the guest then retries.
     ReadModule(Box<ModuleRequest>),
-    /// Cached writes could not be stored. It precedes `Exited`, and a `Ready` that reports the exit.
+    /// Cached writes could not be stored. This message precedes `Exited`, and any `Ready` that
+    /// reports the exit.
     FlushFailed {
         text: String,
     },
 }
 
-/// Asks for a part of the file of a kernel module.
+/// A request for one chunk of a kernel module's file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ModuleRequest {
-    /// The guest process that waits for the answer.
+    /// PID of the guest process that waits for the response.
     pub pid: u32,
-    /// As `uname -r` prints it.
+    /// The kernel release, as printed by `uname -r`.
     pub kernel: String,
-    /// With underscores, without `.ko`.
+    /// The module name, with underscores and without `.ko`.
     pub name: String,
     pub offset: u64,
 }
@@ -234,9 +242,9 @@ pub struct ModuleRequest {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ModuleChunk {
     pub request: ModuleRequest,
-    /// Of the whole file; 0 if the node does not have it.
+    /// Size of the whole file, or 0 if the node does not have the module.
     pub size: u64,
-    /// From the request's offset.
+    /// The file's content, starting at the request's offset.
     #[serde(with = "bytes")]
     pub bytes: Vec<u8>,
 }
@@ -244,18 +252,18 @@ pub struct ModuleChunk {
 /// The agent's state, for a node that has no prior knowledge of it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum GuestStatus {
-    /// Waits for `Setup`.
+    /// The agent is waiting for `Setup`.
     Idle,
-    /// `Setup` was taken; no verdict yet.
+    /// `Setup` was accepted, and the start has neither succeeded nor failed yet.
     Starting,
     Running {
         pid: u32,
-        /// Bytes of stdin that came so far.
+        /// Total bytes of stdin received so far.
         stdin_received: u64,
-        /// Bytes of stdin that may have been sent in all.
+        /// The current stdin credit, as a cumulative byte count.
         stdin_upto: u64,
     },
-    /// The process ended; its output is still on the way into the log.
+    /// The process has exited, and its remaining output is being written to the log.
     Ending,
     Exited(ExitStatus),
     StartFailed(StartFailure),
@@ -264,12 +272,12 @@ pub enum GuestStatus {
     },
 }
 
-/// The process could not be started, in Docker's words.
+/// A failure to start a process, with Docker's exit code and error text.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StartFailure {
     /// 127: not found; 126: found, but not executable; 128: anything else.
     pub code: u8,
-    /// Such as `exec: "nope": executable file not found in $PATH`.
+    /// The error text, such as `exec: "nope": executable file not found in $PATH`.
     pub text: String,
 }
 
@@ -277,20 +285,20 @@ pub struct StartFailure {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExitStatus {
     pub cause: ExitCause,
-    /// The kernel killed a process of the container for want of memory.
+    /// Whether a process of the container was killed for lack of memory.
     pub oom_killed: bool,
     /// Wall clock, nanoseconds since 1970 UTC.
     pub time_ns: u64,
-    /// Bytes of output records in the log before the exit record: the log is whole when the file
-    /// has them.
+    /// Bytes of output records that precede the exit record. The log is complete once the file
+    /// contains that many bytes.
     pub log_bytes: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ExitCause {
-    /// Its exit code.
+    /// The process exited with this code.
     Code(u8),
-    /// The signal that ended it.
+    /// The process was killed by this signal.
     Signal(u8),
 }
 
@@ -301,7 +309,7 @@ impl ExitStatus {
 }
 
 impl ExitCause {
-    /// As Docker counts: 128 + signal for a process that a signal ended.
+    /// Returns the exit code by Docker's convention: 128 + the signal number for a killed process.
     pub fn code(self) -> i32 {
         match self {
             ExitCause::Code(code) => i32::from(code),

@@ -8,7 +8,7 @@ use crate::units::Bytes;
 use serde::{Deserialize, Serialize};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// All that an agent needs to run a container.
+/// Everything that the guest agent needs to run a container.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GuestSpec {
     pub container: ContainerId,
@@ -22,36 +22,37 @@ pub struct GuestSpec {
     pub base_serial: String,
     pub delta_serial: String,
     pub process: ProcessSpec,
-    /// `None`: only the loopback interface, and what `SetNics` says.
+    /// `None` means only the loopback interface, plus any NICs from `SetNics`.
     pub network: Option<GuestNetwork>,
-    /// `(name, address)`, further lines of /etc/hosts.
+    /// Extra `(name, address)` entries for /etc/hosts.
     pub extra_hosts: Vec<(String, String)>,
-    /// Of the container's cgroup.
+    /// The limits of the container's cgroup.
     pub limits: Limits,
-    /// Each a [`crate::volume::Mount`]: a path that is created if missing, a volume or a device.
+    /// Encoded [`crate::volume::Mount`] values, such as a path that is created if missing, a volume
+    /// or a device.
     pub volumes: Vec<String>,
     /// Size of /dev/shm.
     pub shm_size: Bytes,
     pub confinement: Confinement,
     pub health: Option<HealthCheck>,
-    /// Hard limit of the log in bytes until `LogCredit` raises it; the process blocks there as on a
-    /// full pipe.
+    /// Initial size limit of the log in bytes, which `LogCredit` raises. At the limit, the process
+    /// blocks as on a full pipe.
     pub log_credit: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProcessSpec {
-    /// Entrypoint and command; not empty.
+    /// The entrypoint followed by the command. Must not be empty.
     pub arguments: Vec<String>,
     /// `NAME=value`; PATH, HOSTNAME, HOME and (with a terminal) TERM are added where missing.
     pub environment: Vec<String>,
     /// Created if missing; empty means `/`.
     pub working_directory: String,
-    /// As Docker gives it: `""`, `user`, `uid`, `user:group`, `uid:gid`.
+    /// Docker's user string: `""`, `user`, `uid`, `user:group` or `uid:gid`.
     pub user: String,
     pub capabilities: Capabilities,
     pub stdio: Stdio,
-    /// Further groups by name or number.
+    /// Supplementary groups, by name or GID.
     pub groups: Vec<String>,
     pub no_new_privileges: bool,
     pub ulimits: Vec<Ulimit>,
@@ -60,27 +61,28 @@ pub struct ProcessSpec {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Stdio {
-    /// stdout and stderr apart; stdin is /dev/null unless open.
+    /// Separate pipes for stdout and stderr. Stdin is /dev/null unless `stdin` is set.
     Pipes { stdin: bool },
-    /// A terminal, its output all in stdout. Its size may be 0 until a `Resize`.
+    /// A terminal, whose output is all reported as stdout. The size may be 0 until the first
+    /// `Resize`.
     Terminal { stdin: bool, rows: u16, columns: u16 },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GuestNetwork {
-    /// Of the interface, as QEMU was told; it becomes `eth0`.
+    /// The MAC address configured in QEMU. The interface with this address becomes `eth0`.
     pub mac: [u8; 6],
     pub address: Ipv4Addr,
     pub prefix: u8,
     pub gateway: Option<Ipv4Addr>,
-    /// 0 leaves the driver's.
+    /// 0 keeps the driver's default MTU.
     pub mtu: u32,
     pub dns: Vec<IpAddr>,
     pub dns_search: Vec<String>,
     pub dns_options: Vec<String>,
 }
 
-/// The NICs of a container on networks, and how it resolves names.
+/// A container's NICs and DNS configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GuestNics {
     pub nics: Vec<GuestNic>,
@@ -91,27 +93,29 @@ pub struct GuestNics {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GuestNic {
-    /// `eth<slot>`. 0 is the machine's network device; the others are that with their slot as VLAN tag.
+    /// The interface is named `eth<slot>`. Slot 0 is the VM's network device. Other slots are VLANs
+    /// on that device, tagged with the slot number.
     pub slot: u8,
     pub mac: [u8; 6],
     pub address: Ipv4Addr,
     pub prefix: u8,
     pub mtu: u16,
-    /// Only of the one with the default route.
+    /// Set only on the NIC that has the default route.
     pub gateway: Option<Ipv4Addr>,
-    /// With its prefix.
+    /// The IPv6 address and its prefix length.
     pub address6: Option<(Ipv6Addr, u8)>,
-    /// As `gateway`.
+    /// The IPv6 gateway. Set only on the NIC that has the default route.
     pub gateway6: Option<Ipv6Addr>,
     /// The DHCP lease of the address, which the agent renews.
     pub lease: Option<GuestLease>,
 }
 
-/// An address that a DHCP server gave for a time.
+/// A DHCP lease on a NIC's address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GuestLease {
     pub server: Ipv4Addr,
-    /// From when the address was given; 0 if its agent alone knows, which had it before.
+    /// Lease duration, counted from when the lease was granted. 0 if the node does not know it,
+    /// because the guest agent already holds the lease.
     pub seconds: u32,
 }
 
@@ -122,23 +126,24 @@ pub struct TmpfsMount {
     pub size: Option<Bytes>,
     /// Permission bits, or [`Self::MODE_AS_THERE`].
     pub mode: u32,
-    /// User and group of its root.
+    /// UID and GID of the mount's root directory.
     pub owner: (u32, u32),
-    /// Most files in it; `None` as for `size`.
+    /// Maximum number of inodes. `None` means that only the container's memory limit applies.
     pub inodes: Option<u64>,
     pub read_only: bool,
-    /// Programs in it may be executed, keep the rights of their mode bits, and devices work.
+    /// The mount options `exec`, `suid` and `dev`: allow executing programs, honour set-ID bits,
+    /// and allow device nodes.
     pub exec: bool,
     pub suid: bool,
     pub devices: bool,
 }
 
 impl TmpfsMount {
-    /// In place of permission bits: those of the directory that it hides, or open to everybody if there is
-    /// none. To an agent that does not know this it is the latter always.
+    /// Special `mode` value: inherit the mode of the covered directory, or use 1777 if there is no
+    /// such directory. An older agent that does not know this value always uses 1777.
     pub const MODE_AS_THERE: u32 = 1 << 31 | 0o1777;
 
-    /// As Docker mounts one of which only the path is said.
+    /// Creates a tmpfs mount at `path` with Docker's default options.
     pub fn new(path: &str) -> TmpfsMount {
         TmpfsMount {
             path: path.to_owned(),

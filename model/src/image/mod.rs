@@ -1,4 +1,4 @@
-//! Images as an endpoint sees them: records in the fleet, bytes on datastores.
+//! An endpoint's images. The records are in the fleet, and the data is on datastores.
 
 pub mod reference;
 pub mod registry;
@@ -12,34 +12,34 @@ use std::collections::BTreeSet;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Image {
     pub id: ImageId,
-    /// `name:tag`, and `name@sha256:…` of manifests that stand for it in registries, as Docker shows
-    /// them.
+    /// The references as Docker shows them: `name:tag`, and `name@sha256:…` for the image's
+    /// manifests in registries.
     pub references: BTreeSet<String>,
     pub config: ImageConfig,
-    /// The config document to the letter: its SHA-256 is the id.
+    /// The verbatim config document. Its SHA-256 digest is the image ID.
     pub document: String,
     /// Uncompressed bytes of all layers.
     pub size: Bytes,
-    /// Lowest first.
+    /// The layers, starting with the bottom layer.
     pub layers: Vec<ImageLayer>,
-    /// Datastores that hold its base disk and its layers.
+    /// The datastores that hold the image's base disk and layers.
     pub datastores: BTreeSet<DatastoreId>,
-    /// When a reference was last given to it.
+    /// When a reference was last added to the image.
     pub tagged_at: Timestamp,
-    /// Its endpoint removed it while there were container VMs of it: nobody sees it any more, and it
-    /// goes with the last of them.
+    /// The endpoint removed the image while container VMs still used it. The image is hidden, and
+    /// is deleted with the last of those VMs.
     pub removed: bool,
-    /// The endpoint in `meta` is the one that loaded it; no other sees it.
+    /// `meta.endpoint` is the endpoint that loaded the image. No other endpoint can see the image.
     pub meta: Meta,
 }
 
 impl Image {
-    /// `name:tag`; none for a dangling image.
+    /// Returns the `name:tag` references. A dangling image has none.
     pub fn tags(&self) -> impl Iterator<Item = &String> {
         self.references.iter().filter(|reference| !is_digest(reference))
     }
 
-    /// `name@sha256:…`.
+    /// Returns the `name@sha256:…` references.
     pub fn digests(&self) -> impl Iterator<Item = &String> {
         self.references.iter().filter(|reference| is_digest(reference))
     }
@@ -57,7 +57,7 @@ pub struct ImageLayer {
     pub size: Bytes,
 }
 
-/// The part of an image's config that decides how its containers run.
+/// The part of an image's config that determines how its containers run.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageConfig {
     pub architecture: String,
@@ -70,7 +70,7 @@ pub struct ImageConfig {
     pub working_directory: String,
     /// Absolute paths declared by VOLUME.
     pub volumes: Vec<String>,
-    /// `6379/tcp`.
+    /// Entries such as `6379/tcp`.
     pub exposed_ports: Vec<String>,
     pub labels: std::collections::BTreeMap<String, String>,
     pub stop_signal: Option<String>,

@@ -7,22 +7,22 @@
 use crate::ids::BlobDigest;
 use crate::image::registry::Repository;
 
-/// Where images are whose name says no registry.
+/// The default registry, for names that specify none.
 const HUB: &str = "docker.io";
 const OLD_HUB: &str = "index.docker.io";
 const PATH_MAX: usize = 255;
 const TAG_MAX: usize = 128;
 
-/// A name, and what stands behind it.
+/// A parsed image reference: a name with an optional tag and digest.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ImageName {
-    /// As the engine shows it, without the default registry and its library.
+    /// The name as Docker Engine shows it, without the default registry or the `library/` prefix.
     pub name: String,
     pub tag: Option<String>,
     pub digest: Option<BlobDigest>,
 }
 
-/// `None` if it is no name of an image.
+/// Parses an image reference. Returns `None` if it is invalid.
 pub fn parse(text: &str) -> Option<ImageName> {
     let (named, digest) = match text.split_once('@') {
         Some((named, digest)) => (named, Some(digest.parse().ok()?)),
@@ -42,7 +42,7 @@ pub fn parse(text: &str) -> Option<ImageName> {
     let name = if registry == HUB || registry == OLD_HUB {
         let short = path.strip_prefix("library/").filter(|rest| !rest.contains('/'));
         let short = short.unwrap_or(path);
-        // Without its registry it would be a name of another one.
+        // The short form would be read as a name in a different registry.
         if short.split_once('/').is_some_and(|(first, _)| is_registry(first)) {
             return None;
         }
@@ -53,7 +53,7 @@ pub fn parse(text: &str) -> Option<ImageName> {
     Some(ImageName { name: name.to_owned(), tag: tag.map(str::to_owned), digest })
 }
 
-/// Where images of a name are; `name` as the engine shows it, without a tag.
+/// Returns the registry and path for `name`, which is in Docker Engine's short form and has no tag.
 pub fn repository(name: &str) -> Repository {
     let (registry, path) = match name.split_once('/') {
         Some((first, path)) if is_registry(first) => (first.to_owned(), path.to_owned()),
@@ -63,13 +63,13 @@ pub fn repository(name: &str) -> Repository {
     Repository { registry, path, name: name.to_owned() }
 }
 
-/// Whether the first part of a name is a registry and not a folder.
+/// Whether the first component of a name is a registry host, and not part of the path.
 fn is_registry(part: &str) -> bool {
     let loud = part.bytes().any(|byte| byte.is_ascii_uppercase());
     part == "localhost" || part.contains(['.', ':']) || loud
 }
 
-/// `host`, `host:port`, `[address]:port`.
+/// Whether `text` is `host`, `host:port` or `[address]:port`.
 fn is_host(text: &str) -> bool {
     let (host, port) = match text.rsplit_once(':') {
         Some((host, port)) if !port.ends_with(']') => (host, Some(port)),
@@ -94,7 +94,8 @@ fn is_path(path: &str) -> bool {
     path.len() <= PATH_MAX && path.split('/').all(is_component)
 }
 
-/// Small letters and digits; between them one dot, one underscore or two, or any number of dashes.
+/// Whether `part` is a valid path component: lowercase letters and digits, separated by one dot,
+/// one or two underscores, or any number of dashes.
 fn is_component(part: &str) -> bool {
     let is_plain = |byte: &u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
     let bytes = part.as_bytes();

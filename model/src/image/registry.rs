@@ -7,25 +7,25 @@ use crate::units::Bytes;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// Where images of one name are.
+/// The location of an image repository: a registry and a path in it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Repository {
-    /// `docker.io`, or a host with or without a port.
+    /// `docker.io`, or a host with an optional port.
     pub registry: String,
-    /// `library/busybox`.
+    /// The path in the registry, such as `library/busybox`.
     pub path: String,
-    /// The name as Docker shows it, from which references are made: `busybox`.
+    /// The name as Docker shows it, such as `busybox`. References are built from this name.
     pub name: String,
 }
 
-/// How a registry is to know its client; empty fields are not given.
+/// Credentials for a registry. An empty field is absent.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Credentials {
     pub username: String,
     pub password: String,
-    /// Stands for name and password where tokens are given out.
+    /// A refresh token that replaces the user name and password at the registry's token service.
     pub identity_token: String,
-    /// Is shown as it is.
+    /// A bearer token that is sent to the registry unchanged.
     pub registry_token: String,
 }
 
@@ -37,9 +37,9 @@ impl fmt::Debug for Credentials {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PullOrder {
-    /// Where the image is to be.
+    /// The datastore that receives the image.
     pub datastore: DatastoreId,
-    /// Whose image it will be.
+    /// The endpoint that will own the image.
     pub endpoint: EndpointId,
     pub repository: Repository,
     pub wanted: PullSelector,
@@ -56,30 +56,30 @@ pub enum PullSelector {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PushOrder {
-    /// Has the image's layers.
+    /// The datastore that holds the image's layers.
     pub datastore: DatastoreId,
     pub image: ImageId,
     pub repository: Repository,
     pub tag: String,
-    /// Other repositories of the same registry that have the image's layers.
+    /// Other repositories in the same registry that contain the image's layers.
     pub related: Vec<String>,
     pub credentials: Credentials,
 }
 
-/// What becomes of one layer.
+/// The progress of one layer in a pull or push.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LayerStep {
-    /// It will be downloaded.
+    /// The layer will be downloaded.
     Wanted,
-    /// Its turn has not come.
+    /// The layer is queued behind other transfers.
     Waiting,
-    /// It is on the datastore, or in the registry.
+    /// The layer already exists on the datastore or in the registry.
     Present,
     Downloading {
         current: Bytes,
         total: Bytes,
     },
-    /// After a connection broke: seconds until it goes on.
+    /// The connection broke, and the transfer is retried in `seconds`.
     Retrying {
         seconds: u64,
     },
@@ -96,11 +96,11 @@ pub enum LayerStep {
         total: Bytes,
     },
     Pushed,
-    /// The registry took it from this repository of its own.
+    /// The registry mounted the layer from this other repository.
     Mounted(String),
 }
 
-/// What a registry has under a name.
+/// A registry's descriptor and platforms for an image reference.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Distribution {
     pub media_type: String,
@@ -120,12 +120,12 @@ pub struct Platform {
 pub struct SearchOrder {
     pub registry: String,
     pub term: String,
-    /// The most that are to be found.
+    /// Maximum number of results.
     pub limit: u32,
     pub credentials: Credentials,
 }
 
-/// One that a registry finds for a term.
+/// One result of a registry search.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FoundRepository {
     pub name: String,
@@ -137,12 +137,12 @@ pub struct FoundRepository {
 /// The kind of a registry error, for choosing an HTTP status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RegistryErrorKind {
-    /// The registry has no such thing, or hides it from this client.
+    /// The object does not exist in the registry, or is hidden from this client.
     Missing,
-    /// It does not take these credentials.
+    /// The registry rejected the credentials.
     Unauthorized,
-    /// It answers what it should not.
+    /// The registry sent an unexpected response.
     Other,
-    /// The host that asked does not get through to it.
+    /// The requesting host cannot reach the registry.
     Unreachable,
 }

@@ -10,33 +10,34 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::str::FromStr;
 
-/// Where a host's switch is reached, and its public key: `10.0.0.5:7950/<64 hex digits>`.
+/// The address and public key of a host's switch: `10.0.0.5:7950/<64 hex digits>`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct SwitchAddress {
     pub address: SocketAddr,
     pub key: [u8; 32],
 }
 
-/// What a host's switch knows: the networks that its container VMs are on, who is there, and
+/// The state that a host's switch needs: the networks of its container VMs, their members, and
 /// published ports.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Directory {
     pub networks: BTreeMap<NetworkId, Network>,
-    /// Only of those that run or are about to.
+    /// The members of those networks. Includes only container VMs that are running or starting.
     pub neighbours: BTreeMap<(NetworkId, Ipv4Addr), Neighbour>,
     pub ports: BTreeMap<HostPort, PortTarget>,
-    /// The hosts of its cluster, and of the clusters that serve a published port together with it.
+    /// The switches of the hosts in this host's cluster, and in clusters that serve a published
+    /// port together with it.
     pub hosts: BTreeMap<HostId, SwitchAddress>,
-    /// Of all hosts of the cell: no guest reaches them but by published ports.
+    /// The addresses of all hosts in the cell. Guests may reach them only on published ports.
     pub addresses: BTreeMap<HostId, HostAddresses>,
 }
 
-/// What others have to know of a host beside its switch.
+/// A host's addresses other than its switch address, which other hosts need to know.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostAddresses {
-    /// But loopback and link-local ones.
+    /// All addresses except loopback and link-local.
     pub all: BTreeSet<IpAddr>,
-    /// Where its kernel takes frames, if it does.
+    /// The address at which the host's kernel receives VXLAN frames, if any.
     pub vxlan: Option<SocketAddr>,
 }
 
@@ -44,13 +45,14 @@ pub struct HostAddresses {
 pub struct Neighbour {
     pub container: ContainerId,
     pub mac: [u8; 6],
-    /// In lower case: its name, aliases, first 12 digits of its id, host name. None on the default
-    /// network, as with Docker.
+    /// The member's DNS names in lower case: container name, aliases, first 12 digits of its ID,
+    /// and host name. As in Docker, empty on the default network.
     pub names: Vec<String>,
     pub at: SwitchAddress,
 }
 
-/// Enough to speak to it from a host that has nothing else of that network.
+/// The destination of a published port, with enough detail to reach it from a host that has no
+/// other state for that network.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PortTarget {
     pub network: NetworkId,
@@ -60,14 +62,15 @@ pub struct PortTarget {
     pub port: u16,
     pub mac: [u8; 6],
     pub at: SwitchAddress,
-    /// Its own host alone serves the port; all others know of it for their guests.
+    /// Whether only the container's own host serves the port. Other hosts still need the entry for
+    /// their guests' connections.
     pub alone: bool,
 }
 
-/// What is new in a [`Directory`]; `None` is gone.
+/// Changes to a [`Directory`]. A `None` value removes the entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DirectoryUpdate {
-    /// What is not in it is forgotten.
+    /// Whether this is a full update, which replaces the entire directory.
     pub whole: bool,
     pub networks: Vec<(NetworkId, Option<Box<Network>>)>,
     pub neighbours: Vec<((NetworkId, Ipv4Addr), Option<Neighbour>)>,

@@ -21,7 +21,7 @@ pub enum KeptAddresses {
 }
 
 impl KeptAddresses {
-    /// The option of a network whose value is a [`Self::name`].
+    /// The network option that selects the policy. Its value is a [`Self::name`].
     pub const OPTION: &str = "berth.keep-addresses";
     /// The accepted values, for error messages.
     pub const ACCEPTED: &str = "drawn or all";
@@ -39,7 +39,8 @@ impl KeptAddresses {
 }
 
 impl Network {
-    /// The fleet takes no network whose option names none.
+    /// Returns the network's policy. The fleet rejects networks with an invalid option value, so
+    /// the default applies only if the option is absent.
     pub fn kept_addresses(&self) -> KeptAddresses {
         let said = self.options.get(KeptAddresses::OPTION);
         said.and_then(|name| KeptAddresses::named(name)).unwrap_or_default()

@@ -10,19 +10,21 @@
 use super::Network;
 use std::net::{IpAddr, Ipv4Addr};
 
-/// Where containers of Docker Engine have what a gateway is here.
+/// The address of Docker Engine's embedded DNS server, which corresponds to berth's gateway.
 const EMBEDDED: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 
-/// With both empty, the gateway asks those of its host.
+/// A container's DNS servers, split by the component that queries them. If both lists are empty,
+/// the gateway uses its host's servers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NameServers {
     pub by_gateway: Vec<IpAddr>,
-    /// The first that only the guest reaches, and all behind it.
+    /// The first server that only the guest can reach, and all servers after it.
     pub by_guest: Vec<IpAddr>,
 }
 
 impl NameServers {
-    /// `networks` are those that the container is on. A gateway of ours is asked anyway, and left out.
+    /// Splits the `configured` servers for a container on `networks`. berth's own gateways are
+    /// omitted, because they are always queried.
     pub fn divide(named: &[IpAddr], networks: &[&Network]) -> NameServers {
         let is_ours = |server: IpAddr| {
             server == IpAddr::V4(EMBEDDED) || networks.iter().any(|it| is_gateway(it, server))
@@ -37,7 +39,8 @@ impl NameServers {
     }
 }
 
-/// The router of an external network does not count: it is an ordinary name server.
+/// Whether `address` is the network's berth gateway. The router of an external network does not
+/// count: it is an ordinary name server.
 fn is_gateway(network: &Network, address: IpAddr) -> bool {
     let address = match address {
         IpAddr::V4(address) => Some(address),

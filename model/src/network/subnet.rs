@@ -1,4 +1,4 @@
-//! Subnets, and how they are read from text. Pure.
+//! IPv4 and IPv6 subnets, and their text form. Pure.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -6,22 +6,23 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use std::ops::RangeInclusive;
 use std::str::FromStr;
 
-/// `172.18.0.0/16`. Read from text, it has no bits behind the prefix, and a prefix from 8 to 30.
+/// An IPv4 subnet such as `172.18.0.0/16`. Parsing requires zero host bits and a prefix length from
+/// 8 to 30.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Subnet {
     pub address: Ipv4Addr,
     pub prefix: u8,
 }
 
-/// `fd00:1::/64`. An address in it ends with an IPv4 address: who has the one has the other. Read
-/// from text, it has no bits behind the prefix, and a prefix from 48 to 96.
+/// An IPv6 subnet such as `fd00:1::/64`. A member's IPv6 address ends with its IPv4 address, so
+/// either determines the other. Parsing requires zero host bits and a prefix length from 48 to 96.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Subnet6 {
     pub address: Ipv6Addr,
     pub prefix: u8,
 }
 
-/// A text that is not what was wanted.
+/// Error for a string that is not a valid subnet or switch address.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("`{text}` is not {kind}: expected {expected}")]
 pub struct ParseError {
@@ -50,7 +51,7 @@ impl Subnet {
         Ipv4Addr::from_bits(!host_bits)
     }
 
-    /// Without the first and the last, which no host may have.
+    /// Returns the usable host addresses, which exclude the network and broadcast addresses.
     pub fn addresses(&self) -> RangeInclusive<u32> {
         let first = (self.address & self.mask()).to_bits();
         let last = (self.address | !self.mask()).to_bits();
@@ -95,7 +96,7 @@ impl Subnet6 {
         Ipv6Addr::from_bits(self.address.to_bits() | u128::from(address.to_bits()))
     }
 
-    /// Whose it is, if it is one of these.
+    /// Returns the IPv4 address embedded in `address`, if it is a member address of this subnet.
     pub fn whose(&self, address: Ipv6Addr) -> Option<Ipv4Addr> {
         let last = u32::try_from(address.to_bits() & u128::from(u32::MAX)).ok()?;
         Some(Ipv4Addr::from_bits(last)).filter(|found| self.of(*found) == address)

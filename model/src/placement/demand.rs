@@ -5,18 +5,18 @@ use crate::units::{Bytes, MilliCpus, Resources};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Memory sizes of container VMs in MiB, ascending; beyond the last, whole multiples of 1 GiB.
+/// The memory classes in MiB, in ascending order. Larger VMs use whole multiples of 1 GiB.
 const CLASSES_MIB: [u64; 5] = [128, 256, 512, 1024, 2048];
 
-/// Memory that the guest's kernel, agent and page tables take off a container VM's memory.
+/// Returns the part of a container VM's memory that the guest's kernel, agent and page tables use.
 ///
-/// Measured with Debian's cloud kernel: about 40 MiB below 512 MiB, and 1/64 for page
-/// structures beyond.
+/// Measured with Debian's cloud kernel: about 40 MiB for VMs below 512 MiB, plus 1/64 of the memory
+/// for page structures in larger VMs.
 pub fn guest_overhead(limit: Bytes) -> Bytes {
     Bytes::mib(40) + Bytes(limit.0 / 64)
 }
 
-/// The smallest class that holds `limit` of container memory beside the guest's own.
+/// Returns the smallest memory class that holds the container's `limit` plus the guest's overhead.
 pub fn memory_class(limit: Bytes) -> Bytes {
     let need = limit + guest_overhead(limit);
     for class in CLASSES_MIB {
@@ -27,59 +27,59 @@ pub fn memory_class(limit: Bytes) -> Bytes {
     need.0.checked_next_multiple_of(1 << 30).map_or(Bytes(u64::MAX), Bytes)
 }
 
-/// What one container VM needs. The default asks for nothing.
+/// The resources and constraints of one container VM. The default requests nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Demand {
-    /// CPU time; the container VM has this many virtual CPUs rounded up.
+    /// CPU time. The VM's vCPU count is this value, rounded up.
     pub cpu: MilliCpus,
-    /// The container's memory limit; the container VM's memory is its class.
+    /// The container's memory limit. The VM's memory size is the memory class of this limit.
     pub memory: Bytes,
-    /// The container VM's whole memory, where a request names it instead of leaving it to the
-    /// class of its limit.
+    /// An explicit total memory size for the VM, which overrides the memory class.
     pub machine_memory: Option<Bytes>,
-    /// Memory that must be there whatever the neighbours do: on a host, reservations are never
-    /// overcommitted. At most what is charged.
+    /// Guaranteed memory, which is never overcommitted on a host. At most the VM's allocated
+    /// memory.
     pub memory_reservation: Bytes,
     pub shares: Shares,
-    /// Size of the delta disk; zero for a placement that needs none.
+    /// Size of the delta disk. Zero for a placement that needs none.
     pub disk: Bytes,
-    /// Labels that the delta's datastore must carry.
+    /// Labels that the delta disk's datastore must have.
     pub datastore_labels: BTreeMap<String, String>,
-    /// Disks beside the delta, each with a datastore of its own choice.
+    /// Additional disks, each of which may be placed on a different datastore.
     pub disks: Vec<DiskDemand>,
     /// Names of networks that the host must reach.
     pub networks: BTreeSet<String>,
-    /// NUMA nodes that cpu and memory are bound to, evenly: 1 or 2; `None` binds to none.
+    /// Number of NUMA nodes across which CPU and memory are bound evenly: 1 or 2. `None` means no
+    /// binding.
     pub numa: Option<u8>,
-    /// Countable things of the host, by name: how many of each.
+    /// Required amounts of the host's named countable resources.
     pub resources: BTreeMap<String, u64>,
-    /// Labels that the host must carry.
+    /// Labels that the host must have.
     pub host_labels: BTreeMap<String, String>,
-    /// Only this cluster, if set.
+    /// If set, restricts placement to this cluster.
     pub cluster: Option<ClusterId>,
-    /// Only this host, if set.
+    /// If set, restricts placement to this host.
     pub host: Option<HostId>,
-    /// Only this datastore for the delta disk, if set.
+    /// If set, restricts the delta disk to this datastore.
     pub datastore: Option<DatastoreId>,
-    /// The higher is placed first, and may displace the lower where the cluster's policy allows:
-    /// -1,000 to 1,000.
+    /// Priority from -1,000 to 1,000. Higher priorities are placed first, and may preempt lower
+    /// priorities if the cluster's policy allows.
     pub priority: i16,
 }
 
-/// One disk beside the delta.
+/// A request for one disk in addition to the delta disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct DiskDemand {
     /// Unique in the demand.
     pub name: String,
     pub size: Bytes,
-    /// Labels that its datastore must carry.
+    /// Labels that the disk's datastore must have.
     pub labels: BTreeMap<String, String>,
-    /// Only this datastore, if set.
+    /// If set, restricts the disk to this datastore.
     pub datastore: Option<DatastoreId>,
 }
 
-/// Weights among the container VMs of one host when there is not enough for all: 1 to 10,000,
-/// where 100 is what one has that names none.
+/// Relative weights of the container VMs on one host under contention, from 1 to 10,000. The
+/// default is 100.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Shares {
     pub cpu: Option<u16>,
@@ -100,17 +100,17 @@ impl Demand {
         self.cpu.vcpus().max(1)
     }
 
-    /// The container VM's memory.
+    /// Returns the total memory size of the VM.
     pub fn memory_class(&self) -> Bytes {
         self.machine_memory.unwrap_or_else(|| memory_class(self.memory))
     }
 
-    /// What is charged on a host whose hypervisor costs `overhead` a container VM.
+    /// Returns the resources to allocate on a host whose hypervisor uses `overhead` per VM.
     pub fn charge(&self, overhead: Bytes) -> Resources {
         Resources { cpu: self.cpu, memory: self.memory_class() + overhead }
     }
 
-    /// All disks together.
+    /// Returns the total size of all disks.
     pub fn disk_total(&self) -> Bytes {
         self.disk + self.disks.iter().map(|disk| disk.size).sum()
     }

@@ -19,7 +19,7 @@ pub enum Filter {
     Networks,
     /// The endpoint's quota.
     Quota,
-    /// What the cluster keeps for the loss of hosts.
+    /// The cluster's failover capacity.
     Admission,
 }
 
@@ -66,26 +66,26 @@ pub enum PlacementRefusal {
         needed: Bytes,
         free: Bytes,
     },
-    /// The host does not reach the datastore that it would need.
+    /// The host cannot reach the required datastore.
     DatastoreUnreachable {
         datastore: DatastoreId,
     },
-    /// The host reaches no datastore at all.
+    /// The host cannot reach any datastore.
     NoDatastore,
-    /// The host reaches no datastore that holds the image.
+    /// The host cannot reach any datastore that holds the image.
     ImageUnreachable,
-    /// It lacks a label that the request demands.
+    /// The host lacks a label that the request requires.
     LabelMissing {
         name: String,
         value: String,
     },
-    /// A required rule would be broken.
+    /// A required rule would be violated.
     RuleBroken {
         rule: RuleId,
         name: String,
         kind: String,
     },
-    /// Reservations are never overcommitted.
+    /// The host has too little unreserved memory. Memory reservations are never overcommitted.
     ReservationShort {
         needed: Bytes,
         free: Bytes,
@@ -95,17 +95,17 @@ pub enum PlacementRefusal {
         needed: u64,
         free: u64,
     },
-    /// It has too few NUMA nodes with enough left, or none that can be bound to.
+    /// The host has too few NUMA nodes with enough free capacity, or does not support NUMA binding.
     NumaShort {
         needed: u8,
         fitting: u8,
     },
-    /// Its node cannot weigh container VMs against each other.
+    /// The host's node cannot apply CPU or memory shares.
     NoShares,
     NetworkUnreachable {
         network: String,
     },
-    /// No datastore in reach has the labels or the class, or the rules leave none.
+    /// No reachable datastore has the required labels or class and satisfies the rules.
     NoSuchDatastore {
         disk: String,
     },
@@ -115,22 +115,23 @@ pub enum PlacementRefusal {
         used: u64,
         needed: u64,
     },
-    /// It is kept for the loss of another.
+    /// The host is reserved for failover.
     FailoverHost,
-    /// What would be left would not hold what the loss of `lost` puts there.
+    /// The remaining capacity would be too small to fail over the VMs of the `lost` hosts. `kept`
+    /// describes the shortfall.
     FailoverShort {
         lost: Vec<HostId>,
         kept: String,
     },
-    /// The datastore takes no new disks, whatever its capacity.
+    /// The datastore accepts no new disks, regardless of its capacity.
     DatastoreClosed {
-        /// Its name.
+        /// The datastore's name.
         datastore: String,
         reason: ClosedReason,
     },
 }
 
-/// Why a datastore takes no new disks.
+/// Why a datastore accepts no new disks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum ClosedReason {
     #[error("is in maintenance; end the maintenance, or use another datastore")]
@@ -238,18 +239,18 @@ impl fmt::Display for PlacementRefusal {
 /// Why no host fits a placement request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Explanation {
-    /// Hosts that were asked.
+    /// Number of hosts that were evaluated.
     pub considered: u32,
-    /// How many each filter refused; the sum is `considered`.
+    /// Number of hosts that each filter refused. The counts sum to `considered`.
     pub refused: BTreeMap<Filter, u32>,
-    /// Each host's own reason, for at most `HOSTS_MAX` hosts.
+    /// The individual refusals of up to `HOSTS_MAX` hosts.
     pub hosts: Vec<(HostId, PlacementRefusal)>,
-    /// The smallest change of the request that would let it in, if one was found.
+    /// The smallest change that would let the request fit, if any was found.
     pub relaxation: Option<Relaxation>,
 }
 
 impl Explanation {
-    /// Reasons kept host by host; the counts cover all.
+    /// Maximum number of individual refusals that are stored. The counts still cover all hosts.
     pub const HOSTS_MAX: usize = 32;
 
     pub fn refuse(&mut self, host: HostId, refusal: PlacementRefusal) {
@@ -287,9 +288,10 @@ pub enum Relaxation {
     AnyHost,
     AnyCluster,
     AnyDatastore,
-    /// Without this rule.
+    /// The request would fit without this rule.
     WithoutRule(String),
-    /// One more host with room, in this fault domain, or anywhere if empty.
+    /// The request would fit with one more host in this fault domain, or anywhere if `domain` is
+    /// empty.
     OneMoreHost {
         domain: String,
     },
@@ -298,18 +300,18 @@ pub enum Relaxation {
         name: String,
         amount: u64,
     },
-    /// Without NUMA binding.
+    /// The request would fit without NUMA binding.
     AnyNuma,
     WithoutNetwork(String),
     WithoutLabel {
         name: String,
     },
-    /// The endpoint's quota raised by this much.
+    /// The request would fit if the endpoint's quota were raised by `amount`.
     LargerQuota {
         what: QuotaKind,
         amount: u64,
     },
-    /// Without what the cluster's policy keeps.
+    /// The request would fit if the cluster reserved no failover capacity.
     WithoutAdmission,
 }
 

@@ -1,4 +1,5 @@
-//! Reservations: placements that a request asked to keep.
+//! Reservations: placements that are held for a future container VM. A reservation's `wish` is the
+//! placement spec of its request.
 //!
 //! A reservation uses capacity on its host and datastores like a running container VM. It ends when
 //! it is released, when it expires, or when a container VM is created on it.
@@ -18,36 +19,38 @@ pub struct Reservation {
     pub wish: Arc<PlacementSpec>,
     pub gang: Option<GangId>,
     pub place: Placement,
-    /// What is charged on the host.
+    /// The CPU and memory allocated on the host.
     pub charge: Resources,
-    /// `None` holds until it is released.
+    /// `None` holds the reservation until it is released.
     pub expires_at: Option<Timestamp>,
     /// The labels of the request are stored in the placement spec.
     pub meta: Meta,
 }
 
 impl Reservation {
-    /// Label in its `meta` of one that holds room for a migration: the id of the container VM.
+    /// Label in `meta` of a reservation that holds capacity for a migration. The value is the
+    /// container VM's ID.
     pub const MIGRATION_OF: &str = "berth.migration-of";
 
-    /// Such a one is no client's: it is not shown, released or charged to a quota.
+    /// Whether the reservation belongs to a migration. Clients cannot see or release such a
+    /// reservation, and it counts against no quota.
     pub fn is_for_migration(&self) -> bool {
         self.meta.labels.contains_key(Self::MIGRATION_OF)
     }
 }
 
-/// The demand and labels of a placement request. Identical requests share one.
+/// The demand and labels of a placement request. Identical requests share one spec.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlacementSpec {
     pub demand: Demand,
-    /// What rules select by.
+    /// The labels that rules match.
     pub labels: BTreeMap<String, String>,
 }
 
 impl PlacementSpec {
     /// Completes the demand and labels of a container VM that is created on a reservation of this
-    /// spec. Its own values take precedence. The caller fills in CPU, memory, disk and priority,
-    /// because a `Demand` cannot leave them unset.
+    /// spec. The VM's own values take precedence. The caller fills in CPU, memory, disk and
+    /// priority, because a `Demand` cannot leave them unset.
     pub fn pass_on(&self, demand: &mut Demand, labels: &mut BTreeMap<String, String>) {
         fn fill<T: Clone>(own: &mut BTreeMap<String, T>, reserved: &BTreeMap<String, T>) {
             for (name, value) in reserved {
@@ -76,15 +79,15 @@ impl PlacementSpec {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Placement {
     pub host: HostId,
-    /// Bound to these, if the demand names a width.
+    /// The NUMA nodes to bind to, if the demand requests binding.
     pub numa: NumaNodes,
-    /// For the delta, if the demand has one.
+    /// The datastore for the delta disk, if the demand has a delta disk.
     pub delta: Option<DatastoreId>,
-    /// For each of the demand's other disks, in order.
+    /// The datastores for the demand's additional disks, in order.
     pub disks: Vec<DatastoreId>,
 }
 
-/// What has to give way for a placement.
+/// A container VM or reservation that is preempted for a placement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Victim {
     ContainerVm(ContainerId),

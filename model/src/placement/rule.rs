@@ -15,18 +15,19 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rule {
     pub id: RuleId,
-    /// Unique in its endpoint.
+    /// Unique in the rule's endpoint.
     pub name: String,
     pub spec: RuleSpec,
-    /// `meta.endpoint` is whose container VMs it speaks of; `system` means everyone's.
+    /// `meta.endpoint` is the endpoint whose container VMs the rule covers. `system` means all
+    /// endpoints.
     pub meta: Meta,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RuleSpec {
     pub selector: Selector,
-    /// With a label's name here, the rule holds within each set of those that have one value of
-    /// it; without the label, one is not spoken of.
+    /// If set to a label name, the rule applies separately to each group of subjects with the same
+    /// value of that label. Subjects without the label are not covered.
     pub each: Option<String>,
     pub strength: Strength,
     pub kind: RuleKind,
@@ -34,35 +35,39 @@ pub struct RuleSpec {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Strength {
-    /// Nothing is placed against it.
+    /// No placement may violate the rule.
     Required,
-    /// A break costs this much in the score: 1 to 1,000.
+    /// A violation reduces the placement score by `weight`, from 1 to 1,000.
     Preferred { weight: u16 },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RuleKind {
-    /// All in one bucket. The first is free to choose.
+    /// Affinity: all subjects are in the same bucket. The first subject may be placed anywhere.
     Together { scope: Scope },
-    /// No two in one bucket; with a label's name in `unless_same`, those that share its value may.
+    /// Anti-affinity: no two subjects share a bucket, unless they have the same value for the label
+    /// `unless_same`.
     Apart { scope: Scope, unless_same: Option<String> },
-    /// At most `count` in one bucket, 1 or more.
+    /// At most `count` subjects per bucket. `count` is at least 1.
     AtMost { scope: Scope, count: u32 },
-    /// Among buckets that could take one, the fullest holds at most `max_skew` (1 or more) more
-    /// than the emptiest.
+    /// Among the eligible buckets, the fullest has at most `max_skew` more subjects than the
+    /// emptiest. `max_skew` is at least 1.
     Spread { scope: Scope, max_skew: u32 },
-    /// In a bucket where one that `with` matches is placed already.
+    /// Subjects are placed in a bucket that already has a match for `with`.
     Near { scope: Scope, with: Selector },
-    /// In no bucket where one that `from` matches is placed, and the other way round.
+    /// Subjects never share a bucket with a match for `from`. The constraint applies in both
+    /// directions.
     Away { scope: Scope, from: Selector },
-    /// Only on hosts (`within`) that match, or only on others.
+    /// Subjects run only on hosts that match `within` or, with `not`, only on other hosts.
     Hosts { within: HostSelector, not: bool },
-    /// Delta and other disks only on datastores that match, or only on others.
+    /// Subjects' disks are stored only on datastores that match `within` or, with `not`, only on
+    /// other datastores.
     Datastores { within: DatastoreSelector, not: bool },
 }
 
 impl RuleKind {
-    /// What it counts in; `None` for those that look at the host or datastore alone.
+    /// Returns the scope whose buckets the rule counts in. Host and datastore constraints have
+    /// none.
     pub fn scope(&self) -> Option<&Scope> {
         match self {
             RuleKind::Together { scope }
@@ -75,7 +80,7 @@ impl RuleKind {
         }
     }
 
-    /// One word for tables, metrics and explanations.
+    /// Returns the kind's name for tables, metrics and explanations.
     pub const fn name(&self) -> &'static str {
         match self {
             RuleKind::Together { .. } => "together",
@@ -93,14 +98,14 @@ impl RuleKind {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Scope {
     Host,
-    /// A level of `Supply::domain`, by name.
+    /// The fault domains of the `Supply::domain` level with this name.
     Domain(String),
     Cluster,
-    /// Where disks lie: the delta's datastore and those of other disks.
+    /// The datastores of the delta disk and of any additional disks.
     Datastore,
 }
 
-/// Which container VMs, by label. All terms must hold; none matches everything.
+/// Selects container VMs by label. All terms must hold, so an empty selector matches everything.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Selector {
     pub terms: Vec<Term>,
@@ -123,7 +128,7 @@ impl Selector {
 }
 
 impl Term {
-    /// `NotIn` holds where the label is absent.
+    /// Whether the labels satisfy the term. `NotIn` is satisfied if the label is absent.
     pub fn holds(&self, labels: &BTreeMap<String, String>) -> bool {
         match self {
             Term::Exists(name) => labels.contains_key(name),
@@ -136,7 +141,8 @@ impl Term {
     }
 }
 
-/// Which hosts: those named, and of them those whose labels match. Empty names mean all.
+/// Selects hosts by name, cluster and labels. All criteria must match, and an empty set matches
+/// every host.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostSelector {
     pub names: BTreeSet<String>,
@@ -145,7 +151,8 @@ pub struct HostSelector {
     pub labels: Selector,
 }
 
-/// Which datastores: those named, and of them those whose labels match. Empty means all.
+/// Selects datastores by ID, class and labels. All criteria must match, and an empty criterion
+/// matches every datastore.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DatastoreSelector {
     pub ids: BTreeSet<DatastoreId>,

@@ -29,20 +29,20 @@ use serde::{Deserialize, Serialize};
 #[doc(hidden)]
 pub use crate::compat::in_stream::*;
 
-/// Versions of this protocol that this build speaks.
+/// The range of protocol versions that this build supports.
 pub const PROTOCOL_MIN: u16 = 4;
 pub const PROTOCOL_MAX: u16 = 7;
 
-/// Largest frame in either direction, in bytes; data comes in pieces of at most 256 KiB.
+/// Maximum frame size in either direction, in bytes. Data is sent in chunks of at most 256 KiB.
 pub const MESSAGE_MAX: usize = 8 << 20;
 pub const DATA_MAX: usize = 256 << 10;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ToNode {
     Request(StreamRequest),
-    /// Stdin of an attach, or the next piece of an archive.
+    /// Stdin data of an attach, or the next chunk of an archive.
     Data(#[serde(with = "bytes")] Vec<u8>),
-    /// No more data will come. For an attach: stdin is closed.
+    /// End of the data. For an attach, this closes stdin.
     Eof,
 }
 
@@ -56,38 +56,38 @@ pub enum FromNode {
         #[serde(with = "bytes")]
         data: Vec<u8>,
     },
-    /// How a load goes on.
+    /// Progress of an image load.
     Progress {
         layer: String,
         current: Bytes,
         total: Bytes,
     },
-    /// An image is on the datastore, whole and checked; the caller records it in the fleet.
+    /// An image is complete and verified on the datastore. The caller records it in the fleet.
     Loaded(Box<LoadedImage>),
     Stats(Box<Sample>),
     Exec(Box<ExecState>),
     Health(Box<HealthReport>),
-    /// In the order in which they were asked for.
+    /// Disk usage values, in the order of the request.
     DiskUse(Vec<Bytes>),
-    /// The process of an exec did not start, in Docker's words; the last of its stream.
+    /// An exec process failed to start, with Docker's error text. This frame ends the stream.
     NotStarted(StartFailure),
-    /// What becomes of a layer on its way from or to a registry; it is named by the first digits of
-    /// its digest.
+    /// Progress of a layer in a pull or push. `layer` is a prefix of the layer's digest.
     Layer {
         layer: String,
         step: LayerStep,
     },
-    /// The registry has the image of this tag or digest; its layers come next.
+    /// The registry has an image for this tag or digest. Progress of its layers follows.
     Pulling {
         tag: String,
     },
-    /// The registry has all of the image.
+    /// The image has been pushed completely.
     Pushed {
         digest: BlobDigest,
         size: Bytes,
     },
     Distribution(Box<Distribution>),
-    /// A registry, or the way to it, refuses; the last of its stream.
+    /// The registry refused the request or was unreachable. `trouble` is the kind of error. This
+    /// frame ends the stream.
     RegistryRefused {
         trouble: RegistryErrorKind,
         reason: String,
@@ -96,21 +96,25 @@ pub enum FromNode {
         images: u64,
         bytes: Bytes,
     },
-    /// The stream did all that it was asked for.
+    /// The request completed successfully.
     End,
-    /// It did not, and why.
+    /// The request failed, for this reason.
     Failed(String),
-    /// In the registry's order.
+    /// Registry search results, in the registry's order.
     Found(Vec<FoundRepository>),
-    /// The run goes on at another host, and its output at this offset of its log. The last of its stream, but for an
-    /// attach: there the client closes its direction, and `Untaken` and `End` follow. So too for an attached exec,
-    /// whose offset is the `leg` of [`ExecRequest::Follow`]. What is asked of an exec may be answered with it instead of
-    /// `Accepted`; 0 then means that it is to be asked there as it was here.
+    /// The run has migrated to the host `to`, and its output continues at `offset` in its log.
+    ///
+    /// This frame ends the stream, except for an attach or an attached exec. There, the client
+    /// closes its direction, and `Untaken` and `End` follow. For an exec, `offset` is the `leg` of
+    /// [`ExecRequest::Follow`].
+    ///
+    /// An exec request may get this frame instead of `Accepted`. An offset of 0 then means that the
+    /// same request must be sent to the new host.
     Moved {
         to: HostId,
         offset: u64,
     },
-    /// What the client had sent and the run did not get, in its order.
+    /// Returns input that the client sent but the run did not receive, in the original order.
     Untaken(Box<ToNode>),
 }
 
@@ -152,11 +156,11 @@ pub struct LoadedImage {
     pub config: ImageConfig,
     pub document: String,
     pub size: Bytes,
-    /// Lowest first.
+    /// The layers, starting with the bottom layer.
     pub layers: Vec<ImageLayer>,
 }
 
-/// What a container VM uses, at one moment.
+/// A sample of a container VM's resource usage.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sample {
     /// CPU time of the container's processes since it started.
@@ -170,18 +174,19 @@ pub struct Sample {
     pub sent: Bytes,
     pub received_packets: u64,
     pub sent_packets: u64,
-    /// Of `cpu_ns`, what was spent outside of the kernel.
+    /// The part of `cpu_ns` that was spent in user mode.
     pub cpu_user_ns: u64,
-    /// Time of all virtual CPUs since the guest booted, idle or not.
+    /// Total time of all vCPUs since the guest booted, including idle time.
     pub machine_cpu_ns: u64,
     pub cpus: u32,
-    /// Of `memory`, files that were not used lately: it is free for the asking.
+    /// The part of `memory` that is inactive page cache, and therefore reclaimable.
     pub memory_inactive_files: Bytes,
-    /// By the guest's clock, nanoseconds since 1970 UTC.
+    /// Time of the sample by the guest's clock, in nanoseconds since 1970 UTC.
     pub time_ns: u64,
 }
 
-/// Bytes in one piece. The encoding is that of a list of bytes, without the walk over each of them.
+/// Serializes a byte vector in one copy. The encoding equals that of a sequence of bytes, but
+/// avoids per-byte calls.
 pub(crate) mod bytes {
     use serde::de::{Error, Visitor};
     use serde::{Deserializer, Serializer};

@@ -19,33 +19,35 @@ use std::net::Ipv4Addr;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StreamRequest {
-    /// Output of one run from `from` until the run's end, and stdin if `stdin`.
+    /// Streams the output of one run from `from` until the run ends. Also accepts input if `stdin`
+    /// is set.
     Attach {
         container: ContainerId,
         epoch: Epoch,
         from: OutputFrom,
         stdin: bool,
     },
-    /// Output of all runs, oldest first.
+    /// Streams the output of all runs, oldest first.
     Logs {
         container: ContainerId,
         datastore: DatastoreId,
-        /// Runs up to this one.
+        /// The latest run to include.
         epoch: Epoch,
-        /// Wait for more until the run `epoch` ends.
+        /// Keep streaming new output until the run `epoch` ends.
         follow: bool,
         since: Option<Timestamp>,
         until: Option<Timestamp>,
-        /// Only the last so many lines.
+        /// Return only this many trailing lines.
         tail: Option<u64>,
     },
-    /// A docker-archive or OCI tar follows as `Data`; its base disks are made on `datastore`.
+    /// Loads images from a docker-archive or OCI tar, which follows as `Data`. Their base disks are
+    /// created on `datastore`.
     LoadImages {
         datastore: DatastoreId,
-        /// Whose images they will be.
+        /// The endpoint that will own the images.
         endpoint: EndpointId,
     },
-    /// To the container's main process.
+    /// Sends a signal to the container's main process.
     Signal {
         container: ContainerId,
         epoch: Epoch,
@@ -57,70 +59,74 @@ pub enum StreamRequest {
         rows: u16,
         columns: u16,
     },
-    /// A sample of what the guest uses; with `follow` one every second until the run ends.
+    /// Returns a sample of the guest's resource usage. With `follow`, returns one sample per second
+    /// until the run ends.
     Stats {
         container: ContainerId,
         epoch: Epoch,
         follow: bool,
     },
-    /// What the container VM's agent does itself: what it finds comes as `Output`, an archive to
-    /// unpack goes to it as `Data`.
+    /// Runs the guest operation `errand` in a running container VM. Results are returned as
+    /// `Output`, and an archive to unpack is sent as `Data`.
     Errand {
         container: ContainerId,
         epoch: Epoch,
         errand: GuestOperation,
     },
-    /// The same for a container VM that does not run: its disks are booted for it.
+    /// Offline inspection: like `Errand`, for a container VM that is not running. A temporary VM is
+    /// booted with its disks.
     Visit {
         container: ContainerId,
         datastore: DatastoreId,
         order: Box<RunOrder>,
         errand: GuestOperation,
     },
-    /// Answered with `End` once the container is frozen, or is not.
+    /// Answered with `End` once the container's freezer state equals `frozen`.
     AwaitFrozen {
         container: ContainerId,
         epoch: Epoch,
         frozen: bool,
     },
-    /// Of a process beside a container's main one.
+    /// A request (`ask`) about an exec process.
     Exec {
         container: ContainerId,
         exec: ExecId,
         ask: ExecRequest,
     },
-    /// How much the writable layers of these container VMs take on a datastore: answered with
-    /// [`super::FromNode::DiskUse`].
+    /// Measures the space that the writable layers of these container VMs use on a datastore.
+    /// Answered with [`super::FromNode::DiskUse`].
     DiskUse {
         datastore: DatastoreId,
         containers: Vec<ContainerId>,
     },
-    /// What the last health checks said: answered with [`super::FromNode::Health`].
+    /// Fetches the latest health check results. Answered with [`super::FromNode::Health`].
     Health {
         container: ContainerId,
         epoch: Epoch,
     },
-    /// Answered with one archive of them all, as `Output`.
+    /// Answered with one archive of all the images, as `Output`.
     SaveImages {
         images: Vec<SavedImage>,
     },
     PullImages(Box<PullOrder>),
     PushImage(Box<PushOrder>),
-    /// The tar of one more layer follows as `Data`.
+    /// Creates an image from a recipe. The tar archive of the new layer follows as `Data`.
     MakeImage(Box<ImageRecipe>),
-    /// Answered with [`super::FromNode::Distribution`]; without `wanted` it only shows the credentials.
+    /// Looks up `wanted` in a registry. Answered with [`super::FromNode::Distribution`]. Without
+    /// `wanted`, only checks the credentials.
     AskRegistry {
         repository: Repository,
         wanted: Option<PullSelector>,
         credentials: Credentials,
     },
-    /// Deletes what nobody has needed for a while. Answered with [`super::FromNode::Collected`].
+    /// Garbage-collects image data that has been unused for a while. Answered with
+    /// [`super::FromNode::Collected`].
     CollectImages {
         datastore: DatastoreId,
-        /// Everything else is not needed.
+        /// The images that are still in use. All others count as unused.
         needed: Vec<ImageId>,
     },
-    /// Copies an image from another datastore, once however many ask.
+    /// Copies an image from another datastore. Concurrent requests share one transfer.
     BringImage(Box<ImageTransferOrder>),
     /// Like `Errand`, but the container's processes are paused until the operation finishes. They
     /// resume within seconds if any participant dies.
@@ -131,32 +137,35 @@ pub enum StreamRequest {
     },
     /// Answered with [`super::FromNode::Found`].
     SearchRegistry(SearchOrder),
-    /// About volumes in a folder of a datastore.
+    /// A request (`ask`) about the volumes in a folder of a datastore.
     Volumes {
         datastore: DatastoreId,
         folder: String,
         ask: VolumeStreamRequest,
     },
-    /// Backups of an endpoint's volumes: the encoded `Vec<String>` as `Output`, each `volume/name`,
-    /// ascending.
+    /// Lists the backups of an endpoint's volumes. Answered with an encoded `Vec<String>` as
+    /// `Output`, with sorted `volume/name` entries.
     Backups {
         store: String,
         endpoint: EndpointId,
     },
-    /// Whether this NFS server answers the host: `End`, or why not as `Failed`.
+    /// Probes an NFS server from the host. Answered with `End`, or with `Failed` and the reason.
     NfsServer(Ipv4Addr),
-    /// Answered with `End` once the guest has NICs on exactly these networks, at most 10 seconds later.
+    /// Waits up to 10 seconds until the guest has NICs on exactly these networks. Answered with
+    /// `End`.
     AwaitNics {
         container: ContainerId,
         epoch: Epoch,
         networks: BTreeSet<NetworkId>,
     },
-    /// Of the source of a migration to its target. Once it is accepted both say [`crate::handover::Handover`].
+    /// Sent by the source of a migration to its target. Once it is accepted, both sides exchange
+    /// [`crate::handover::Handover`] messages.
     HandOver {
         container: ContainerId,
         number: MigrationNumber,
     },
-    /// As `Logs` that follow, of one run from where [`super::FromNode::Moved`] left it.
+    /// Like `Logs` with `follow`, but resumes one run at the offset from
+    /// [`super::FromNode::Moved`].
     LogsFrom {
         container: ContainerId,
         datastore: DatastoreId,
@@ -198,7 +207,7 @@ impl StreamRequest {
         }
     }
 
-    /// The first version of the protocol that has it.
+    /// Returns the first protocol version that supports this request.
     pub const fn since(&self) -> u16 {
         match self {
             StreamRequest::Errand { errand: operation, .. }
@@ -248,23 +257,25 @@ impl StreamRequest {
 /// A request about the volumes in one folder of a datastore.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum VolumeStreamRequest {
-    /// Answered with [`super::FromNode::DiskUse`].
+    /// Measures the disk usage of these volumes. Answered with [`super::FromNode::DiskUse`].
     Sizes(Vec<VolumeId>),
-    /// Answered with `End` once nothing is left. Refused if the disk was written under a higher epoch.
+    /// Deletes a volume's disk, and is answered with `End` once the deletion is complete. Refused
+    /// if the disk was written under a higher epoch.
     Remove { volume: VolumeId, epoch: Epoch },
-    /// All that lie there: the encoded `Vec<Volume>` as `Output`, in pieces.
+    /// Lists all volumes in the folder. Answered with an encoded `Vec<Volume>`, in `Output` chunks.
     Find,
-    /// Has the volume's job done; asked again, it goes on. Told: [`super::FromNode::Progress`], then the encoded
-    /// [`crate::JobReport`] as `Output`, and `End`. A cut stream ends it.
+    /// Runs the volume's job, or resumes it on a repeated request. Answered with
+    /// [`super::FromNode::Progress`] frames, the encoded [`crate::JobReport`] as `Output`, and
+    /// `End`. Closing the stream stops the job.
     Work { volume: Box<Volume>, holder: Option<(ContainerId, Epoch)> },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SavedImage {
     pub id: ImageId,
-    /// Has its layers.
+    /// The datastore that holds the image's layers.
     pub datastore: DatastoreId,
-    /// `name:tag`, to be kept with it.
+    /// The `name:tag` references to store in the archive.
     pub tags: Vec<String>,
 }
 
@@ -272,40 +283,40 @@ pub struct SavedImage {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageTransferOrder {
     pub image: ImageId,
-    /// Who has it.
+    /// The endpoint that owns the image.
     pub endpoint: EndpointId,
     pub from: DatastoreId,
     pub to: DatastoreId,
-    /// A host that reaches `from`, should the one that is asked not.
+    /// A host that reaches `from`, for use if the host that receives the order does not.
     pub host: HostId,
-    /// Where that host takes streams.
+    /// The address of that host's stream listener.
     pub address: String,
 }
 
-/// An image that is made of another one, or of nothing, and one more layer.
+/// Describes a new image that consists of an optional base image and one additional layer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageRecipe {
     pub datastore: DatastoreId,
-    /// Whose image it will be.
+    /// The endpoint that will own the image.
     pub endpoint: EndpointId,
-    /// The config document, whole but for the digest of the new layer, which is added to
-    /// `rootfs.diff_ids`. The layers named there are on the datastore.
+    /// The config document, complete except for the new layer's digest, which is appended to
+    /// `rootfs.diff_ids`. The layers already listed there must be on the datastore.
     pub document: String,
     pub references: Vec<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ExecRequest {
-    /// Keep this for a start that follows.
+    /// Registers the exec for a later `Start`.
     Create {
         epoch: Epoch,
         spec: Box<ExecSpec>,
     },
-    /// Once. `attach`: output follows, and stdin is taken; else it is answered with `End` as soon as
-    /// the process runs.
+    /// Starts the exec, which is possible only once. With `attach`, the stream carries its output
+    /// and stdin. Otherwise it is answered with `End` as soon as the process runs.
     Start {
         attach: bool,
-        /// Rows and columns of its terminal, if the client knows them yet.
+        /// Rows and columns of the exec's terminal, if the client already knows them.
         size: Option<(u16, u16)>,
     },
     /// Answered with [`super::FromNode::Exec`].
@@ -314,7 +325,8 @@ pub enum ExecRequest {
         rows: u16,
         columns: u16,
     },
-    /// As `Start`, of one that was begun at another host, from where [`super::FromNode::Moved`] left it. Once for each `leg`.
+    /// Like `Start`, but reattaches to an exec that migrated from another host, as reported by
+    /// [`super::FromNode::Moved`]. Allowed once per `leg`, which counts the exec's migrations.
     Follow {
         attach: bool,
         leg: u64,
@@ -323,10 +335,10 @@ pub enum ExecRequest {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OutputFrom {
-    /// The first byte of the run.
+    /// From the first byte of the run.
     Start,
-    /// Only what is written from now on.
+    /// From the time of the request.
     Now,
-    /// Where [`super::FromNode::Moved`] left it.
+    /// From the offset that [`super::FromNode::Moved`] reported.
     Offset(u64),
 }

@@ -96,7 +96,7 @@ pub enum StateView {
 }
 
 impl StateView {
-    /// One word for tables.
+    /// Returns the phase's name, for tables.
     pub const fn phase(&self) -> &'static str {
         match self {
             StateView::Pending { .. } => "pending",

@@ -1,4 +1,4 @@
-//! External networks, under the names from the host configurations.
+//! External networks, identified by their names in the host configurations.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -44,7 +44,8 @@ pub struct ClusterSummaryView {
     pub hosts: BTreeMap<String, u64>,
     /// Number of container VMs and reservations on its hosts.
     pub placed: u32,
-    /// Of the hosts that are connected and not in maintenance, with overcommit and reserves.
+    /// Allocatable capacity of the hosts that are connected and not in maintenance, after
+    /// overcommit and reserves.
     pub allocatable: ResourcesView,
     pub allocated: ResourcesView,
     /// Absent for fewer than two hosts.
@@ -76,9 +77,9 @@ pub struct AttentionView {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct MapHostView {
     pub name: String,
-    /// As in a host.
+    /// The host's condition, with the same values as in `GET /v1/hosts`.
     pub condition: String,
-    /// With overcommit and reserves.
+    /// Allocatable capacity, after overcommit and reserves.
     pub allocatable: ResourcesView,
     pub allocated: ResourcesView,
     /// At most 48. Those that are migrating or recovering are included first.

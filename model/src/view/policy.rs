@@ -45,7 +45,8 @@ pub enum PortHosts {
 }
 
 impl PolicyView {
-    /// The view of a cluster's policy; the admission's hosts are named by `admission`.
+    /// Builds the view of a cluster's policy. The caller supplies `admission`, with host IDs
+    /// resolved to names.
     pub fn of(cluster: &Cluster, admission: AdmissionView) -> Self {
         let policy = &cluster.policy;
         Self {
@@ -144,7 +145,7 @@ pub enum AdmissionView {
 }
 
 impl AdmissionView {
-    /// One word for tables.
+    /// Returns the mode's name, for tables.
     pub const fn mode(&self) -> &'static str {
         match self {
             AdmissionView::Off => "off",

@@ -195,7 +195,7 @@ pub enum RuleKindView {
 }
 
 impl RuleKindView {
-    /// One word for tables.
+    /// Returns the kind's name, for tables.
     pub const fn kind(&self) -> &'static str {
         match self {
             RuleKindView::Together { .. } => "together",
