@@ -24,13 +24,14 @@ pub use crate::compat::in_assignment_diff::*;
 /// The agent's state for one container VM.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LocalVm {
-    /// The agent is finding out whether to start it, or it starts, runs or ends.
+    /// The run is being checked for a prior start, or is starting, running or stopping.
     Run { epoch: Epoch, ending: StopSent },
-    /// The run is over. `told`: its exit was reported to this session or waits to be.
+    /// The run has ended. `told` is true if its exit was reported to this session or is queued.
     Ended { epoch: Epoch, told: bool },
-    /// Its directory is being deleted, or could not be yet.
+    /// The container's directory is being deleted, or the deletion is waiting for a retry.
     Discarding,
-    /// Its directory is gone. `told` as above.
+    /// The container's directory has been deleted. `told` is true if that was reported to this
+    /// session or is queued.
     Discarded { told: bool },
 }
 
@@ -38,7 +39,7 @@ pub enum LocalVm {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StopSent {
     NotAsked,
-    /// It runs on from an earlier node, which may have left it frozen or not.
+    /// The run was adopted from a previous node process, so it may or may not be frozen.
     Adopted,
     Frozen,
     Stopping(StopOrder),
@@ -58,21 +59,21 @@ pub enum DiffStep {
         container: ContainerId,
         order: StopOrder,
     },
-    /// Halt its processes, or let them go on.
+    /// Freeze or thaw the container's processes.
     Freeze {
         container: ContainerId,
         frozen: bool,
     },
-    /// Take the power away.
+    /// Power off the VM.
     Kill {
         container: ContainerId,
     },
-    /// Nothing of it runs: delete its directory.
+    /// Delete the directory of a container VM that is not running.
     Discard {
         container: ContainerId,
         datastore: DatastoreId,
     },
-    /// The control plane has not heard of this end, or has forgotten it.
+    /// Report an exit that the current session has not received.
     ReportExit {
         container: ContainerId,
         epoch: Epoch,
@@ -80,14 +81,14 @@ pub enum DiffStep {
     ReportDiscarded {
         container: ContainerId,
     },
-    /// It is over and nobody wants it: no need to remember.
+    /// Drop the state of an ended run that is not in the assignment.
     Forget {
         container: ContainerId,
     },
 }
 
 impl DiffStep {
-    /// One word for logs and metrics; `None` where nothing happens in the world.
+    /// Returns the label for logs and metrics, or `None` for a step with no external effect.
     pub const fn name(&self) -> Option<&'static str> {
         match self {
             DiffStep::Start { .. } => Some("start"),
@@ -102,8 +103,8 @@ impl DiffStep {
     }
 }
 
-/// The steps from `local` towards `assignment`, in the order of ids. `None` means that no
-/// assignment came yet in this session: whatever was held before may be out of date.
+/// Returns the steps that move `local` towards `assignment`, in id order. `None` means that this
+/// session has not received an assignment yet, and any earlier assignment may be stale.
 pub fn diff(
     local: &BTreeMap<ContainerId, LocalVm>,
     assignment: Option<&Assignment>,
@@ -129,7 +130,8 @@ fn follow(container: ContainerId, local: Option<&LocalVm>, order: &VmOrder) -> O
         Want::Stop { run, order: stop } => {
             keep_running(container, local, order, run, RunIntent::Stop(*stop))
         }
-        // The run may be the other host's; see `migrations` for the rest.
+        // Never start a migrating run, because the other host may own it. `migrations` handles the
+        // remaining steps.
         Want::Send { run, .. } | Want::Receive { run, .. } => {
             let step = keep_running(container, local, order, run, RunIntent::Run);
             step.filter(|step| !matches!(step, DiffStep::Start { .. }))
@@ -188,8 +190,9 @@ fn keep_running(
             (!told).then_some(DiffStep::ReportExit { container, epoch: *epoch })
         }
         Some(LocalVm::Ended { epoch, .. }) if *epoch < order.epoch => Some(start()),
-        // An order of an epoch that this host is past comes from a state that forgot a start. What
-        // runs cannot be got back once it is ended, so it is left for people to look at.
+        // An order for an older epoch than this host has seen comes from a cell that lost the
+        // record of a start. Stopping a run is irreversible, so leave it for an operator to
+        // inspect.
         Some(LocalVm::Run { .. } | LocalVm::Ended { .. }) => None,
         Some(LocalVm::Discarding) => None,
     }

@@ -22,11 +22,11 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 
-/// An election takes less.
+/// Time without a leader before probing starts. Longer than an election.
 const PROBE_DELAY: Duration = Duration::from_secs(2);
-/// Enough for a first packet that is lost.
+/// Probe timeout, long enough to retransmit a lost first packet.
 const ANSWER_LIMIT: Duration = Duration::from_secs(2);
-/// Between rounds.
+/// Interval between probe rounds.
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// The result of probing one address.
@@ -34,11 +34,12 @@ const PAUSE: Duration = Duration::from_secs(1);
 enum ProbeReply {
     Answer,
     Silence,
-    /// It is this host.
+    /// The address belongs to this host.
     Own,
 }
 
-/// Keeps `word` true for as long as the session runs.
+/// Keeps the connectivity and lease duration in `heartbeat` up to date for as long as the session
+/// runs.
 pub async fn run(
     mut contact: watch::Receiver<LeaderContact>,
     word: watch::Sender<NodeHeartbeat>,
@@ -112,7 +113,8 @@ async fn probe_peer(address: &str) -> ProbeReply {
     ProbeReply::Silence
 }
 
-/// The kernel speaks to an address of its own from that address. Nothing is sent.
+/// Whether `address` belongs to this host. The kernel uses a local address as its own source
+/// address, which a connected UDP socket reveals without sending anything.
 fn is_own(address: SocketAddr) -> bool {
     let any = match address {
         SocketAddr::V4(_) => IpAddr::from(Ipv4Addr::UNSPECIFIED),
@@ -156,7 +158,7 @@ mod tests {
         if !is_alone(module_path!(), "a_host_is_isolated_when_none_but_itself_answers") {
             return;
         }
-        // Another host, which refuses everything, for as long as its input is open.
+        // Simulates another host that refuses all connections. It exists until its stdin is closed.
         let other = "ip link add here netns $PPID type veth peer name there; \
             ip address add 192.0.2.2/24 dev there; ip link set there up; echo; read -r _";
         let mut other = Command::new("unshare")

@@ -45,12 +45,12 @@ pub struct StaticHostFacts {
     pub cpu: Option<GuestCpu>,
     /// Name and version of the hypervisor.
     pub hypervisor: String,
-    /// The same for hosts that can have each other's machines.
+    /// Compatibility key. Hosts with equal keys can migrate VMs to each other.
     pub compatibility: String,
     /// `address:port` that schedulers dial for streams.
     pub stream_address: String,
     pub metrics_address: std::net::SocketAddr,
-    /// Whether container VMs are weighed against each other here.
+    /// Whether this host can enforce CPU weights between container VMs.
     pub shares: bool,
     pub networks: Networks,
     pub guard: FencingSafeguards,
@@ -59,9 +59,9 @@ pub struct StaticHostFacts {
 /// The status of the safeguards that keep this host from becoming a second writer.
 #[derive(Clone)]
 pub struct FencingSafeguards {
-    /// Whether the keeper says that a watchdog stands behind it.
+    /// Whether the keeper reports that a watchdog enforces its fences.
     pub is_strong: watch::Receiver<bool>,
-    /// The keeper's leases that are late or gone, by the name of their datastore.
+    /// The keeper's late or lost leases, keyed by datastore name.
     pub late: watch::Receiver<BTreeMap<String, LeaseState>>,
     pub locks: watch::Receiver<locks::LockProbeResults>,
 }
@@ -72,11 +72,12 @@ pub struct FactsCollector {
     machine: StaticHostFacts,
     registrar: Registrar,
     metrics: NodeMetrics,
-    /// What its switch said last. It goes on without this node, which may lose it for a moment.
+    /// The last information reported by the switch. Cached because the switch keeps running while
+    /// the node's connection to it is briefly lost.
     switch: Option<SwitchInfo>,
 }
 
-/// The kernel does not say what every machine has.
+/// A standard kernel file could not be read.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot read {path} on this host")]
 pub struct FactsError {
@@ -86,7 +87,7 @@ pub struct FactsError {
 }
 
 impl FencingSafeguards {
-    /// Answers when any of it has changed.
+    /// Waits until any of the safeguards changes.
     pub async fn changed(&mut self) {
         tokio::select! {
             Ok(()) = self.is_strong.changed() => {}
@@ -167,7 +168,8 @@ impl FactsCollector {
         })
     }
 
-    /// What others have to know of this host to reach its containers, and to keep theirs off it.
+    /// Adds the labels that other hosts need to reach this host's containers and to avoid its own
+    /// ports and addresses.
     fn add_network_labels(&self, labels: &mut BTreeMap<String, String>) {
         let mut own_ports = self.machine.networks.reserved();
         let mut publishing = None;
@@ -213,7 +215,7 @@ fn listed(values: impl IntoIterator<Item = impl ToString>) -> String {
     texts.join(",")
 }
 
-/// What container VMs may use of this host.
+/// Returns the CPU and memory of this host that container VMs may use.
 pub fn capacity(settings: &Settings) -> Result<Resources, FactsError> {
     let cpu = match settings.cpu {
         Some(cpu) => cpu,
@@ -234,9 +236,9 @@ pub fn capacity(settings: &Settings) -> Result<Resources, FactsError> {
     })
 }
 
-/// Each NUMA node's share of what container VMs may use: as much of it as the machine's own memory
-/// and processors lie there, so that the reserve is taken off all of them alike. What is rounded
-/// off belongs to no node. Nodes without processors or memory bind nothing and are left out.
+/// Splits `capacity` among the NUMA nodes in proportion to their CPUs and memory, so that the
+/// host's reserve is taken from all nodes evenly. Rounding remainders belong to no node. Nodes
+/// without CPUs or memory cannot be bound to, and are omitted.
 fn numa_nodes(topology: &Topology, capacity: Resources) -> Vec<NumaNode> {
     let processors: u64 = topology.nodes.iter().map(|node| node.processors.len() as u64).sum();
     let memory: Bytes = topology.nodes.iter().map(|node| node.memory).sum();
@@ -293,7 +295,7 @@ mod tests {
             node(2, 0..0, Bytes::gib(2)),
         ];
         let topology = Topology { cores: 4, threads: 8, nodes };
-        // Of 8 GiB and 8 processors, half is kept back.
+        // Half of the 8 GiB and 8 CPUs is reserved.
         let capacity = Resources { cpu: MilliCpus(4000), memory: Bytes::gib(4) };
         let shares = numa_nodes(&topology, capacity);
         let of = |cpu, memory| Resources { cpu: MilliCpus(cpu), memory: Bytes::mib(memory) };

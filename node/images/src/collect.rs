@@ -29,21 +29,24 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-/// In the directory of what is not needed; its time is when that was first seen.
+/// Marker file in the directory of an unused image or layer. Its mtime is when the entry was first
+/// found unused.
 const MARK: &str = "unneeded";
-/// Held while one host collects.
+/// Lock file, held by the host that is collecting.
 const LEASE: &str = "collection";
 /// A marker file beside the lease. It records that an image did not fit.
 const ROOM: &str = "room-wanted";
-/// Per cent of a datastore below which it is nearly full, and which is then to be reached.
+/// Free-space percentage below which a datastore is nearly full. Collection then continues until
+/// [`TARGET_FREE_PERCENT`] is free.
 const LOW: u64 = 10;
 const ENOUGH: u64 = 15;
-/// The grace of a datastore that is nearly full: who was just told of an image may record it yet.
+/// Grace period on a nearly full datastore. It is not zero, because a caller that has just received
+/// an image may still record it.
 const SHORT_GRACE: Duration = Duration::from_secs(120);
-/// Running work says so often what it uses: no grace ends between two times.
+/// Interval at which running work unmarks the entries that it uses. Shorter than any grace period.
 const KEEP_PERIOD: Duration = Duration::from_secs(30);
 
-/// What was deleted.
+/// Totals deleted by one collection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Collected {
     pub images: u64,
@@ -51,13 +54,15 @@ pub struct Collected {
     pub bytes: u64,
 }
 
-/// It is needed again.
+/// Removes the unused marker from the directory of an image or layer.
 pub fn keep(directory: &Path) {
-    // Most have none, and one that cannot be taken away is looked at again before anything goes.
+    // Ignore errors: most entries have no marker, and the collector checks again before it deletes
+    // an entry.
     let _ = fs::remove_file(directory.join(MARK));
 }
 
-/// Does `work`, and keeps meanwhile what lies in these directories.
+/// Runs `work`, and protects the images and layers in `directories` from collection until it
+/// finishes.
 pub async fn keeping<T>(directories: Vec<PathBuf>, work: impl Future<Output = T>) -> T {
     let directories = Arc::new(directories);
     let mut again = tokio::time::interval(KEEP_PERIOD);
@@ -74,13 +79,13 @@ pub async fn keeping<T>(directories: Vec<PathBuf>, work: impl Future<Output = T>
     }
 }
 
-/// The next collection makes as much room as it can, on whichever host.
+/// Requests that the next collection, on any host, frees as much space as possible.
 pub fn want_room(datastore: &Datastore) {
-    // If there is not even room for this, the datastore is full enough to be seen.
+    // If even this file does not fit, the collector detects the full datastore by itself.
     let _ = File::create(datastore.path.join("leases").join(ROOM));
 }
 
-/// Blocks. Does nothing while another host collects.
+/// Deletes unused images and layers. Blocking. Does nothing while another host is collecting.
 pub fn collect(
     datastore: &Datastore,
     needed: &BTreeSet<ImageId>,
@@ -93,7 +98,7 @@ pub fn collect(
     collect_by(datastore, needed, grace, &room)
 }
 
-/// `room` tells free and all blocks of the datastore.
+/// Like [`collect`]. `space` returns the datastore's free and total block counts.
 fn collect_by(
     datastore: &Datastore,
     needed: &BTreeSet<ImageId>,
@@ -155,16 +160,16 @@ fn collect_by(
     Ok(collected)
 }
 
-/// What nobody needs, and since when.
+/// Unused images and layers, with the time since which each has been unused.
 struct Unneeded {
-    /// With their layers, oldest first.
+    /// Unused images with their layers, oldest first.
     images: Vec<(SystemTime, ImageId, BTreeSet<LayerId>)>,
-    /// How many of these images stand on a layer.
+    /// Number of unused images that reference each layer.
     standing: BTreeMap<LayerId, usize>,
     layers: BTreeMap<LayerId, SystemTime>,
 }
 
-/// Marks what is not needed and takes the marks from what is.
+/// Marks unused images and layers, and unmarks the needed ones.
 fn survey(datastore: &Datastore, needed: &BTreeSet<ImageId>) -> Result<Unneeded, LoadError> {
     let failed = |error| spool_error(datastore, error);
     let mut kept = BTreeSet::new();
@@ -195,7 +200,7 @@ fn survey(datastore: &Datastore, needed: &BTreeSet<ImageId>) -> Result<Unneeded,
     Ok(Unneeded { images, standing, layers })
 }
 
-/// What lies in one of the datastore's directories under its id.
+/// Lists the ids in one of the datastore's directories.
 fn listed<T: FromStr>(datastore: &Datastore, directory: &str) -> io::Result<Vec<T>> {
     let mut ids = Vec::new();
     for entry in fs::read_dir(datastore.path.join(directory))? {
@@ -204,7 +209,7 @@ fn listed<T: FromStr>(datastore: &Datastore, directory: &str) -> io::Result<Vec<
     Ok(ids)
 }
 
-/// None of an image that is not there.
+/// Returns an image's layers, or an empty list if the image does not exist.
 fn layers_of(datastore: &Datastore, id: ImageId) -> Result<Vec<LayerId>, LoadError> {
     match base_disk::document(datastore, id) {
         Ok(document) => Ok(config::describe(document)?.layers),
@@ -213,7 +218,7 @@ fn layers_of(datastore: &Datastore, id: ImageId) -> Result<Vec<LayerId>, LoadErr
     }
 }
 
-/// Since when it is not needed, which is now unless it was marked before.
+/// Marks an entry as unused, and returns the time at which it was first marked.
 fn mark(directory: &Path) -> io::Result<SystemTime> {
     let path = directory.join(MARK);
     match File::create_new(&path) {
@@ -221,7 +226,7 @@ fn mark(directory: &Path) -> io::Result<SystemTime> {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
             fs::metadata(&path)?.modified()
         }
-        // An image without its directory was made half; it is as old as can be.
+        // An image without this directory is incomplete. Treat it as infinitely old.
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(SystemTime::UNIX_EPOCH),
         Err(error) => Err(error),
     }
@@ -233,14 +238,15 @@ fn discard(datastore: &Datastore, place: &Path) -> io::Result<Option<u64>> {
     match fs::rename(place, &grave) {
         Ok(()) => {}
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            // Only what is around it is there.
+            // Only the parent directory exists.
             remove_if_empty(place);
             return Ok(None);
         }
         Err(error) => return Err(error),
     }
     if !grave.join(MARK).exists() {
-        // Should it be there anew by now, that one is as good.
+        // The entry is in use again, so move it back. If it has been recreated meanwhile, the new
+        // copy is equivalent.
         if fs::rename(&grave, place).is_ok() {
             return Ok(None);
         }
@@ -251,11 +257,11 @@ fn discard(datastore: &Datastore, place: &Path) -> io::Result<Option<u64>> {
     Ok(Some(bytes))
 }
 
-/// The directory above: an image's, of which this was the only format.
+/// Removes an image's parent directory if no other format of the image remains.
 fn remove_if_empty(place: &Path) {
     let above: Option<PathBuf> = place.parent().map(Path::to_owned);
     if let Some(above) = above.filter(|above| !above.ends_with("layers")) {
-        // It fails where there is another format, which is right.
+        // This fails, as intended, if the directory holds another format.
         let _ = fs::remove_dir(above);
     }
 }
@@ -272,13 +278,13 @@ fn bytes_in(directory: &Path) -> io::Result<u64> {
 /// The exclusive right to collect on a datastore.
 struct CollectorLease<'a> {
     _file: File,
-    /// By the clock of the datastore.
+    /// Current time by the datastore's clock.
     now: SystemTime,
     grace: Duration,
     room: &'a dyn Fn() -> Option<(u64, u64)>,
-    /// Whether room is being made.
+    /// Whether the datastore was short of space at the last check.
     pressed: Cell<bool>,
-    /// Whether as much is to be made as can be.
+    /// Whether as much space as possible was requested.
     wanted: bool,
 }
 
@@ -295,7 +301,7 @@ impl<'a> CollectorLease<'a> {
             Err(rustix::io::Errno::WOULDBLOCK) => return Ok(None),
             Err(error) => return Err(error.into()),
         }
-        // Written, so that the datastore says what time it is there.
+        // Write the file to get the datastore's current time from its mtime.
         file.write_all(b"held\n")?;
         file.sync_all()?;
         let now = file.metadata()?.modified()?;
@@ -315,7 +321,8 @@ impl<'a> CollectorLease<'a> {
         age >= self.grace || age >= SHORT_GRACE && (self.wanted || self.is_pressed())
     }
 
-    /// Asked anew before each deletion: from nearly full until there is enough room.
+    /// Whether the datastore is short of space. Checked before each deletion. Once true, it stays
+    /// true until enough space is free.
     fn is_pressed(&self) -> bool {
         let pressed =
             (self.room)().is_some_and(|(free, all)| presses(free, all, self.pressed.get()));
@@ -324,7 +331,8 @@ impl<'a> CollectorLease<'a> {
     }
 }
 
-/// Free and all blocks, and whether room is being made already.
+/// Whether the free space is below the threshold, which is higher while space is already being
+/// freed.
 fn presses(free: u64, all: u64, pressed: bool) -> bool {
     let bound = if pressed { ENOUGH } else { LOW };
     free.saturating_mul(100) < all.saturating_mul(bound)
@@ -369,7 +377,7 @@ mod tests {
         let collected = collect_by(datastore, &needed, day, &full).unwrap();
         assert_eq!((collected.images, collected.layers), (1, 1));
         assert!(newest.exists() && images[1..].iter().all(|image| store.base(image.id).exists()));
-        // An image needs more space than that.
+        // An image did not fit, although the datastore is not nearly full.
         want_room(datastore);
         let collected = collect_by(datastore, &needed, day, &roomy).unwrap();
         assert_eq!((collected.images, collected.layers), (1, 1));

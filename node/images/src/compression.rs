@@ -11,12 +11,12 @@ use serde::{Deserialize, Serialize};
 use std::io::{self, BufRead, BufReader, Read};
 
 const BUFFER: usize = 256 << 10;
-/// Magic of frames that are no data, but for its last digit.
+/// Magic number of a zstd skippable frame. The low four bits may vary.
 const SKIPPED: u32 = 0x184d_2a50;
-/// The most that xz may look back over, and what it needs beside that: as `xz -9` packs.
+/// Memory limit for the xz decoder, enough for the dictionary of `xz -9` plus overhead.
 const XZ_MEMORY_KIB: u32 = 96 << 10;
 
-/// What packed data begins with.
+/// Magic bytes at the start of each compressed format.
 const MAGICS: [(CompressionFormat, &[u8]); 4] = [
     (CompressionFormat::Gzip, &[0x1f, 0x8b]),
     (CompressionFormat::Zstd, &[0x28, 0xb5, 0x2f, 0xfd]),
@@ -36,7 +36,7 @@ pub enum CompressionFormat {
 }
 
 impl CompressionFormat {
-    /// Of what starts like this.
+    /// Detects the format from the first bytes of the data.
     pub fn of(start: &[u8]) -> CompressionFormat {
         if start.first_chunk().is_some_and(|magic| u32::from_le_bytes(*magic) & !0xf == SKIPPED) {
             return CompressionFormat::Zstd;
@@ -65,7 +65,8 @@ impl CompressionFormat {
             CompressionFormat::Zstd => Box::new(Zstd::Between(source)),
             CompressionFormat::Xz => {
                 let reader = XzReader::new_mem_limit(source, true, XZ_MEMORY_KIB);
-                // It takes an empty read for the end of a block; a buffer hands none on.
+                // The xz reader treats a zero-length read as the end of a block. `BufReader` never
+                // passes such a read on.
                 Box::new(BufReader::with_capacity(BUFFER, reader))
             }
             CompressionFormat::Bzip2 => {
@@ -75,9 +76,9 @@ impl CompressionFormat {
     }
 }
 
-/// All gzip or bzip2 streams of a file, one after the other.
+/// Decompresses all concatenated gzip or bzip2 streams of a file.
 struct Streams<R, D> {
-    /// `None` after the last.
+    /// `None` after the last stream.
     decoder: Option<D>,
     open: fn(R) -> D,
     close: fn(D) -> R,
@@ -106,7 +107,8 @@ impl<R: BufRead, D: Read> Read for Streams<R, D> {
     }
 }
 
-/// Skips the zeros with which bsdtar and tape tools pad their output to whole blocks.
+/// Whether more data follows, after skipping the zeros with which bsdtar and tape tools pad their
+/// output to whole blocks.
 fn has_more(source: &mut impl BufRead) -> io::Result<bool> {
     loop {
         let buffered = source.fill_buf()?;
@@ -118,15 +120,15 @@ fn has_more(source: &mut impl BufRead) -> io::Result<bool> {
     }
 }
 
-/// All frames of a file, one after the other.
+/// Decompresses all concatenated zstd frames of a file.
 enum Zstd<R: Read> {
     Between(R),
     Within(Box<StreamingDecoder<Frame<R>, FrameDecoder>>),
-    /// Also after an error.
+    /// End of input, or an error occurred.
     Over,
 }
 
-/// The first bytes were looked at before.
+/// A frame's input: the four magic bytes that were already read, followed by the source.
 type Frame<R> = io::Chain<io::Cursor<[u8; 4]>, R>;
 
 impl<R: BufRead> Read for Zstd<R> {
@@ -150,7 +152,7 @@ impl<R: BufRead> Read for Zstd<R> {
     }
 }
 
-/// What stands between two frames, or behind the last.
+/// Reads the start of the next frame, if any, and returns the new decoder state.
 fn begin<R: BufRead>(mut source: R) -> io::Result<Zstd<R>> {
     if !has_more(&mut source)? {
         return Ok(Zstd::Over);
@@ -158,7 +160,7 @@ fn begin<R: BufRead>(mut source: R) -> io::Result<Zstd<R>> {
     let mut start = [0; 4];
     source.read_exact(&mut start)?;
     if u32::from_le_bytes(start) & !0xf == SKIPPED {
-        // Holds something for other readers.
+        // A skippable frame holds data for other programs.
         let mut length = [0; 4];
         source.read_exact(&mut length)?;
         let length = u64::from(u32::from_le_bytes(length));
@@ -175,16 +177,17 @@ mod tests {
     use super::*;
     use ruzstd::encoding::{CompressionLevel, compress_to_vec};
 
-    /// `one two`, as the programs of these names pack it.
+    /// The text `one two`, compressed by `xz` and, below, by `bzip2`.
     const XZ: &str = "fd377a585a000004e6d6b4460200210116000000742fe5a30100066f6e652074776f\
                       0000383264958b58237c00011f07162eb8731fb6f37d010000000004595a";
     const BZIP2: &str = "425a6839314159265359818432890000019180400002018480200021800c013835\
                          dc5dc914e142420610ca24";
-    /// The same, as if 3 GiB were needed to unpack it.
+    /// Like `XZ`, but with a header that demands 3 GiB to decompress.
     const GREEDY_XZ: &str = "fd377a585a000004e6d6b4460200210127000000b0b072eb0100066f6e652074776f\
                              0000383264958b58237c00011f07162eb8731fb6f37d010000000004595a";
 
-    /// As a tar is read: with an empty read where an entry ends.
+    /// Decompresses with a zero-length read in the middle, as the tar reader does at the end of an
+    /// entry.
     fn unpack(packed: &[u8]) -> io::Result<String> {
         let mut reader = CompressionFormat::of(packed).unpack(packed);
         let mut first = [0; 3];

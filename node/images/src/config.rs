@@ -11,7 +11,8 @@ use serde::Deserialize;
 use sha2::{Digest as _, Sha256};
 use std::collections::BTreeMap;
 
-/// Bound of a config document in bytes: it travels through the log.
+/// Maximum size of a config document in bytes. The limit exists because the document is stored in
+/// the Raft log.
 const DOCUMENT_MAX: usize = 1 << 20;
 
 #[derive(Clone)]
@@ -19,7 +20,7 @@ pub struct ParsedImageConfig {
     pub id: ImageId,
     pub config: ImageConfig,
     pub document: String,
-    /// Lowest first.
+    /// Layer ids, lowest first.
     pub layers: Vec<LayerId>,
 }
 
@@ -60,7 +61,8 @@ pub fn describe(document: Vec<u8>) -> Result<ParsedImageConfig, LoadError> {
     let document = String::from_utf8(document).map_err(|_| refuse("is not valid UTF-8".into()))?;
     let parsed: ConfigDocument = serde_json::from_str(&document)
         .map_err(|error| refuse(format!("cannot be parsed: {error}")))?;
-    // Docker takes an image that states no platform for its own. Without `rootfs` it is no image.
+    // Like Docker, treat an image without a platform as native. A document without `rootfs` is not
+    // an image.
     let stated = |field: Option<String>, ours: &str| {
         let field = field.filter(|field| !field.is_empty());
         field.or_else(|| parsed.rootfs.as_ref().map(|_| ours.to_owned())).unwrap_or_default()

@@ -18,7 +18,7 @@ pub struct DerivedImage {
     shelf: TenantImageView,
     recipe: ImageRecipe,
     disk: Arc<BaseDiskBuilder>,
-    /// The layers below, which go to the disk meanwhile.
+    /// Task that writes the parent image's layers to the base disk while the new layer arrives.
     below: BlockingTask<Vec<Arc<ReadLayer>>>,
     layer: Intake<ReadLayer>,
     received: u64,
@@ -69,7 +69,8 @@ impl DerivedImage {
         Ok(self)
     }
 
-    /// All of it came. Dropping the future cancels the work.
+    /// Completes the image after the whole layer has been received. Dropping the future cancels the
+    /// work.
     pub async fn finish(self) -> Result<LoadedImage, LoadError> {
         let DerivedImage { inner, shelf, recipe, disk, below, layer, .. } = self;
         let layer = layer.finish().await?;
@@ -90,7 +91,7 @@ impl DerivedImage {
     }
 }
 
-/// The config document with one more layer.
+/// Returns the config document with `layer` appended.
 fn with_layer(document: &str, layer: &StoredLayer) -> Result<Vec<u8>, LoadError> {
     let refuse = |reason: String| LoadError::Document { what: "the new config".into(), reason };
     let mut document: Value =

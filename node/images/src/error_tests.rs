@@ -1,4 +1,4 @@
-//! Loads that cannot be done: the client hears why, and nothing stays.
+//! Tests of failing loads: the client gets the reason, and no files are left behind.
 
 use super::tests::{oci, store, store_with};
 use super::*;
@@ -34,7 +34,7 @@ async fn what_is_broken_is_named_and_leaves_nothing_behind() {
     let mut short = gzip(&docker(std::slice::from_ref(&layer)));
     short.truncate(short.len() - 20);
     let two = tar_of(&[file("b", b"2")]);
-    // One document of 4 MiB, for twenty images.
+    // Twenty images reference the same 4 MiB document.
     let again = serde_json::json!(vec![serde_json::json!({ "Config": "c" }); 20]).to_string();
     let again = tar_of(&[file("c", &[b' '; 4 << 20]), file("manifest.json", again.as_bytes())]);
     let cases: Vec<(&str, Vec<u8>)> = vec![
@@ -141,7 +141,7 @@ async fn a_client_that_leaves_stops_the_work() {
         futures_util::pin_mut!(started);
         futures_util::future::select(load, started).await;
     }
-    // The channel closes when the work has let go of everything.
+    // The channel closes once the work has released all of its resources.
     while progress.recv().await.is_some() {}
     let spool = store.directory.path().join("spool");
     let finished = store.left().iter().all(|path| !path.starts_with(&spool));

@@ -6,7 +6,8 @@ use berth_node_squashfs::Extent;
 use berth_node_squashfs::tree::{InodeSource, Tree};
 use std::sync::Arc;
 
-/// An image that can be written to a disk which has the data of its layers.
+/// An image's merged file tree, ready to be written to a base disk that holds the data of its
+/// layers.
 #[derive(Default)]
 pub struct Flattened {
     pub tree: Tree,
@@ -16,7 +17,8 @@ pub struct Flattened {
 }
 
 impl Flattened {
-    /// Lays one more layer over those before. An image may be made so that this takes long.
+    /// Applies a layer on top of the previous layers. Checks for cancellation, because a crafted
+    /// image can make this slow.
     pub fn lay(&mut self, layer: Arc<ReadLayer>, watcher: &LoadObserver) -> Result<(), LoadError> {
         let number = self.layers.len();
         for (ordinal, entry) in layer.entries.iter().enumerate() {
@@ -30,7 +32,7 @@ impl Flattened {
         Ok(())
     }
 
-    /// Where the data of a file lies.
+    /// Returns the location of a file's data in the base disk.
     pub fn extent(&self, source: InodeSource) -> Option<&Extent> {
         self.layers.get(source.layer)?.extents.get(usize::try_from(source.ordinal).ok()?)
     }

@@ -6,14 +6,14 @@
 use flate2::{Compress, Compression, Crc, FlushCompress};
 use std::io::{self, Read, Write};
 
-/// Bytes that are packed together.
+/// Size of each independently compressed chunk.
 const PIECE: usize = 1 << 20;
-/// Deflate, no name, no time, an operating system that is not known.
+/// Gzip header: deflate, no file name, no mtime, unknown operating system.
 const HEADER: [u8; 10] = [0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 0, 0xff];
-/// An empty last block: those before it are all followed by others.
+/// An empty final deflate block, needed because no chunk ends with a final block.
 const LAST: [u8; 2] = [3, 0];
 
-/// `threads` is how many pieces are packed at once.
+/// Compresses `source` into `sink`, working on `threads` chunks at a time.
 pub fn pack(mut source: impl Read, mut sink: impl Write, threads: usize) -> io::Result<()> {
     sink.write_all(&HEADER)?;
     let mut sum = Crc::new();
@@ -53,7 +53,7 @@ pub fn pack(mut source: impl Read, mut sink: impl Write, threads: usize) -> io::
 fn pack_piece(piece: &[u8]) -> io::Result<(Vec<u8>, Crc)> {
     let mut sum = Crc::new();
     sum.update(piece);
-    // What cannot be packed grows by a few bytes for each 64 KiB or less.
+    // Incompressible data grows by a few bytes per block of up to 64 KiB.
     let mut packed = Vec::with_capacity(piece.len() + piece.len() / 512 + 1024);
     let mut compress = Compress::new(Compression::default(), false);
     compress.compress_vec(piece, &mut packed, FlushCompress::Sync)?;

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use tokio::sync::{mpsc, oneshot};
 
-/// Pieces that wait for the work.
+/// Maximum number of chunks queued for the worker.
 const PIECES: usize = 4;
 
 /// A running blocking task.
@@ -22,8 +22,8 @@ pub struct BlockingTask<T> {
 }
 
 impl<T: Send + 'static> BlockingTask<T> {
-    /// A thread of its own, since it may wait long for its bytes and would keep others from one of the
-    /// runtime's.
+    /// Runs `work` on a dedicated thread. The work may wait a long time for input, and must not
+    /// occupy a thread of the runtime's blocking pool.
     pub fn begin(
         work: impl FnOnce(&LoadObserver) -> Result<T, LoadError> + Send + 'static,
     ) -> Result<BlockingTask<T>, LoadError> {
@@ -31,7 +31,7 @@ impl<T: Send + 'static> BlockingTask<T> {
         let flag: Arc<AtomicBool> = cancelled.flag.clone();
         let (sender, outcome) = oneshot::channel();
         let run = move || {
-            // Nobody hears of an outcome that nobody waits for.
+            // The receiver is gone if the task was cancelled.
             let _ = sender.send(work(&LoadObserver::unheard(flag)));
         };
         let begun = std::thread::Builder::new().name("image-layer".into()).spawn(run);
@@ -47,7 +47,7 @@ impl<T: Send + 'static> BlockingTask<T> {
     }
 }
 
-/// Work on bytes that come from a client or a registry.
+/// A blocking task that is fed with bytes from a client or a registry.
 pub struct Intake<T> {
     pieces: mpsc::Sender<IntakeChunk>,
     work: BlockingTask<T>,
@@ -68,7 +68,7 @@ impl<T: Send + 'static> Intake<T> {
         Ok(Intake { pieces, work: BlockingTask::begin(move |watcher| work(feed, watcher))? })
     }
 
-    /// Fails with the work, should that have ended already.
+    /// Sends a chunk to the worker. Returns the worker's error if it has already exited.
     pub async fn push(self, piece: Vec<u8>) -> Result<Intake<T>, LoadError> {
         if self.pieces.send(IntakeChunk::Bytes(piece)).await.is_ok() {
             return Ok(self);
@@ -77,9 +77,9 @@ impl<T: Send + 'static> Intake<T> {
         Err(why.unwrap_or(LoadError::Cancelled))
     }
 
-    /// All of it came.
+    /// Signals the end of the input and waits for the result.
     pub async fn finish(self) -> Result<T, LoadError> {
-        // If nobody takes it, the work has ended and says why.
+        // A failed send means that the worker has exited. Its result is returned below.
         let _ = self.pieces.send(IntakeChunk::End).await;
         self.work.finish().await
     }

@@ -1,4 +1,4 @@
-//! Layers as others write them: many, packed in several ways, and with holes.
+//! Tests of layers from other tools: many layers, several compression formats, and sparse files.
 
 use super::tests::{oci_of, store};
 use crate::testing::{Members, archive_of, config_of, docker, docker_members, file, sha, tar_of};
@@ -25,7 +25,8 @@ async fn two_hundred_layers_become_one_disk() {
     assert_eq!(made, ["/made-199"]);
 }
 
-/// One archive with an image for each name: that of a file in a layer of its own, over a shared one.
+/// Builds an archive with one image per name. Each image has a shared layer, and its own layer with
+/// a file of that name.
 fn several(names: &[&str]) -> Vec<u8> {
     let layer = |name: &str| tar_of(&[file(name, sha(name.as_bytes()).as_bytes())]);
     let mut members = Members::new();
@@ -56,7 +57,7 @@ async fn an_image_is_handed_on_before_the_last_of_its_archive_is_made() {
         let first =
             tokio::time::timeout(berth_node_base::testing::DEADLINE, images.recv()).await.unwrap();
         assert_eq!(first.unwrap().references, ["one:1"]);
-        // Until here nobody could make the last.
+        // The last image cannot be built until this lock is released.
         drop(turn);
         assert_eq!(images.recv().await.unwrap().references, ["two:1"]);
     };
@@ -81,8 +82,8 @@ async fn of_two_images_in_one_archive_neither_disk_has_a_byte_of_the_other() {
     }
 }
 
-/// An OCI layout of one image for several kinds of processors, each with a file that names its own; in a
-/// list of their own, or all at the top.
+/// Builds an OCI layout of one image for several CPU variants, each with a file that names the
+/// variant. The manifests are in a nested index if `nested`, and otherwise in the top-level index.
 fn for_processors(variants: &[&str], nested: bool) -> Vec<u8> {
     let mut members = Members::new();
     let mut hold = |blob: Vec<u8>| {
@@ -147,12 +148,12 @@ async fn layers_packed_with_zstd_are_read() {
     assert_eq!(store.cat(image.id, "a"), [3; 100_000]);
 }
 
-/// Every way in which GNU tar writes a file with holes.
+/// Covers every sparse format that GNU tar writes.
 #[actix_rt::test]
 async fn holes_are_read_as_zeros_however_they_are_written() {
     let directory = tempfile::tempdir().unwrap();
     let mut holey = File::create(directory.path().join("holey")).unwrap();
-    // More parts than an old header has room for.
+    // More segments than fit in an old GNU sparse header.
     for part in 1..40_u64 {
         holey.seek(SeekFrom::Start(part * (64 << 10))).unwrap();
         holey.write_all(&[part as u8; 4096]).unwrap();

@@ -33,12 +33,12 @@ use std::sync::Arc;
 
 const BLOB: &str = "blob";
 const RECORD: &str = "layer.json";
-/// Digest and size of a plain layer once it is packed.
+/// File that caches the digest and size of a non-gzip layer after gzip compression.
 const PACKED: &str = "packed.json";
 /// Version of [`LayerRecord`].
 const FORMAT: u16 = 1;
 const BUFFER: usize = 256 << 10;
-/// Bytes after which the disk is told to begin.
+/// Number of written bytes after which writeback to disk is started.
 const PIECE: u64 = 4 << 20;
 
 /// Metadata stored beside the blob.
@@ -46,15 +46,15 @@ const PIECE: u64 = 4 << 20;
 pub struct LayerRecord {
     format: u16,
     pub id: LayerId,
-    /// Uncompressed bytes.
+    /// Uncompressed size.
     pub size: Bytes,
-    /// Of the blob as it lies there.
+    /// Digest of the blob as stored.
     pub digest: BlobDigest,
     pub blob_size: u64,
     pub packing: CompressionFormat,
 }
 
-/// One that is on the datastore, or is about to be.
+/// A layer that is on the datastore or in staging.
 #[derive(Clone, Debug)]
 pub struct StoredLayer {
     pub record: LayerRecord,
@@ -62,7 +62,8 @@ pub struct StoredLayer {
 }
 
 impl StoredLayer {
-    /// One that is found is needed again, whatever was thought of it.
+    /// Looks up a complete layer on the datastore. Also marks it as in use, which cancels a pending
+    /// garbage collection.
     pub fn find(datastore: &Datastore, id: LayerId) -> Option<StoredLayer> {
         let directory = datastore.layer(id);
         super::collect::keep(&directory);
@@ -73,22 +74,22 @@ impl StoredLayer {
         whole.then_some(StoredLayer { record, path })
     }
 
-    /// It is needed, whatever was thought of it.
+    /// Marks the layer as in use, which cancels a pending garbage collection.
     pub fn keep(&self) {
         self.path.parent().into_iter().for_each(super::collect::keep);
     }
 
-    /// The tar, unpacked.
+    /// Opens the layer as an uncompressed tar stream.
     pub fn open(&self) -> io::Result<Box<dyn Read + Send>> {
         Ok(self.record.packing.unpack(File::open(&self.path)?))
     }
 
-    /// The layer as it came.
+    /// Opens the blob as it was received.
     pub fn open_blob(&self) -> io::Result<File> {
         File::open(&self.path)
     }
 
-    /// Whether its bytes are others than those that came.
+    /// Whether the blob's contents differ from its recorded digest.
     fn is_damaged(&self) -> bool {
         let mut digesting = Digesting { sink: io::sink(), hash: Sha256::new(), count: 0 };
         let read = self.open_blob().and_then(|mut blob| io::copy(&mut blob, &mut digesting));
@@ -96,7 +97,8 @@ impl StoredLayer {
         read.is_ok() && digest != self.record.digest
     }
 
-    /// Digest and size of what [`Self::packed`] gives, if that is known without the work.
+    /// Returns the digest and size of the result of [`Self::packed`], if they are known without
+    /// compressing the layer.
     pub fn known_packed(&self) -> Option<(BlobDigest, u64)> {
         if self.record.packing == CompressionFormat::Gzip {
             return Some((self.record.digest, self.record.blob_size));
@@ -104,8 +106,8 @@ impl StoredLayer {
         serde_json::from_slice(&read_bounded(&self.path.with_file_name(PACKED)).ok()?).ok()
     }
 
-    /// The layer as registries have it, with gzip: the blob as it came, or else packed now, the same way each
-    /// time.
+    /// Returns the gzip-compressed layer for a registry. A gzip blob is returned as received. Any
+    /// other blob is compressed deterministically.
     pub fn packed(&self, datastore: &Datastore) -> Result<(SpoolSection, BlobDigest), LoadError> {
         let trouble = |error| spool_error(datastore, error);
         if self.record.packing == CompressionFormat::Gzip {
@@ -123,7 +125,7 @@ impl StoredLayer {
         let Digesting { sink, hash, count } = pack().map_err(trouble)?;
         let digest = BlobDigest::from_bytes(hash.finalize().into());
         let known = serde_json::to_vec(&(digest, count)).unwrap_or_default();
-        // Only saves work the next time.
+        // This is only a cache, so a failure is not fatal.
         if let Err(error) = fs::write(self.path.with_file_name(PACKED), known) {
             tracing::debug!(%error, "cannot cache the compressed digest of a layer");
         }
@@ -131,7 +133,7 @@ impl StoredLayer {
     }
 }
 
-/// Digests and counts what goes through it.
+/// A writer that hashes and counts its data.
 struct Digesting<W> {
     sink: W,
     hash: Sha256,
@@ -158,19 +160,19 @@ pub struct LayerLabel {
     pub short: String,
 }
 
-/// A layer that was read to its end, and the data of its files laid into a disk.
+/// A layer that has been read completely, with its file data written to a base disk.
 pub struct ReadLayer {
     pub label: LayerLabel,
     pub layer: StoredLayer,
     pub entries: Vec<TarEntry>,
-    /// Of each entry; empty for what is no file.
+    /// Location of each entry's data. Empty for entries that are not files.
     pub extents: Vec<Extent>,
-    /// Of one that is not in place yet.
+    /// The staging directory, if the layer has not been published yet.
     draft: Option<Arc<StagingDirectory>>,
 }
 
-/// Keeps a layer while it comes and reads all of it. `limit` bounds what it unpacks to, in bytes;
-/// `expected` is what its bytes must have as their digest.
+/// Stores an incoming layer in staging while parsing it. `limit` bounds its uncompressed size in
+/// bytes. `expected` is the digest that the blob must have.
 pub fn take(
     mut from: impl Read + Send,
     expected: Option<BlobDigest>,
@@ -188,11 +190,11 @@ pub fn take(
     begun.map_err(|source| reading(&label, source))?;
     let packing = CompressionFormat::of(&start);
     let source = io::Cursor::new(start).chain(from);
-    // What a plain layer unpacks to is itself, and has its digest already.
+    // An uncompressed blob has the same digest as its contents, which are hashed anyway.
     let hash = (packing != CompressionFormat::Plain || expected.is_some()).then(Sha256::new);
     let mut keeping = TeeReader { source, file, hash, written: 0, told: 0, failure: None };
     let read = LayerContent::read(packing.unpack(&mut keeping), &label, limit, disk, watcher);
-    // What is wrong with a layer matters less than that it is another one.
+    // Read the rest even after a parse error, because a digest mismatch is the more useful error.
     let rest = io::copy(&mut keeping, &mut io::sink());
     if let Some(failure) = keeping.failure {
         return Err(trouble(failure));
@@ -211,8 +213,8 @@ pub fn take(
     Ok(ReadLayer { label, layer, entries, extents, draft: Some(Arc::new(draft)) })
 }
 
-/// Reads a layer that is on the datastore. One that is damaged counts as missing from then on, so that it can
-/// come again.
+/// Reads a layer from the datastore into `disk`. A damaged layer is invalidated, so that it can be
+/// loaded or pulled again.
 pub fn reread(
     layer: StoredLayer,
     label: LayerLabel,
@@ -228,7 +230,7 @@ pub fn reread(
         Err(_) => false,
     };
     if damaged {
-        // What comes takes the place of one without its record.
+        // A layer without its record counts as missing, and is replaced by the next load or pull.
         if let Err(error) = fs::remove_file(layer.path.with_file_name(RECORD)) {
             tracing::warn!(layer = label.name, %error, "cannot invalidate a damaged layer");
         }
@@ -243,14 +245,14 @@ fn reading(label: &LayerLabel, source: io::Error) -> LoadError {
 }
 
 impl ReadLayer {
-    /// The same for another disk.
+    /// Reads this layer again, into another base disk.
     pub fn reread(
         &self,
         limit: u64,
         disk: &BaseDiskBuilder,
         watcher: &LoadObserver,
     ) -> Result<ReadLayer, LoadError> {
-        // It may have been put in place since it was read.
+        // The layer may have been published since it was read.
         let found = StoredLayer::find(&disk.datastore, self.layer.record.id);
         let in_place = found.is_some();
         let layer = found.unwrap_or_else(|| self.layer.clone());
@@ -272,7 +274,7 @@ impl ReadLayer {
     }
 }
 
-/// Has each layer read once, however often an image has it.
+/// Reads each distinct layer once, even if an image lists it several times.
 pub fn each_once<K: Ord>(
     names: &[K],
     mut read: impl FnMut(&K) -> Result<Arc<ReadLayer>, LoadError>,
@@ -290,9 +292,9 @@ pub fn each_once<K: Ord>(
     Ok(layers)
 }
 
-/// Puts layers in place.
+/// Moves staged layers to their final location.
 pub fn publish(datastore: &Datastore, layers: &[Arc<ReadLayer>]) -> io::Result<()> {
-    // An image may have one of them many times.
+    // An image may list the same layer several times.
     let fresh: BTreeMap<LayerId, &ReadLayer> = layers
         .iter()
         .filter(|layer| layer.draft.is_some())
@@ -311,7 +313,7 @@ struct LayerContent {
 }
 
 impl LayerContent {
-    /// From the unpacked tar.
+    /// Parses the uncompressed tar stream.
     fn read(
         source: impl Read,
         label: &LayerLabel,
@@ -327,7 +329,8 @@ impl LayerContent {
         while let Some(mut entry) = stream.next_entry().map_err(broken)? {
             watcher.go_on()?;
             watcher.progress(&label.short, entry.offset, entry.offset + entry.size);
-            // Holes are in no archive, but they are in the file.
+            // Count file sizes separately, because the holes of a sparse file take no space in the
+            // archive.
             unpacked_files = unpacked_files.saturating_add(entry.size);
             if unpacked_files > limit {
                 return Err(LoadError::TooLarge { limit });
@@ -339,13 +342,14 @@ impl LayerContent {
                 StoreError::Read(source) => broken(TarError::Io(source)),
                 StoreError::Write(source) => spool_error(&disk.datastore, source),
             })?);
-            // The kernel's own marks of an overlay must not come from an image.
+            // An image must not set overlayfs's own extended attributes.
             entry.xattrs.retain(|(name, _)| {
                 !name.starts_with(b"trusted.overlay.") && !name.starts_with(b"user.overlay.")
             });
             entries.push(entry);
         }
-        // The digest is over the whole file, the end marks and what follows them included.
+        // The digest covers the whole file, including the end-of-archive blocks and any data after
+        // them.
         let hashing = stream.drain().map_err(broken)?.into_inner();
         let id = LayerId::from_bytes(hashing.hash.finalize().into());
         Ok(LayerContent { id, size: Bytes(hashing.count), entries, extents })
@@ -358,7 +362,7 @@ struct TeeReader<R> {
     file: File,
     hash: Option<Sha256>,
     written: u64,
-    /// So much the disk was told to write.
+    /// Offset up to which writeback has been started.
     told: u64,
     failure: Option<io::Error>,
 }
@@ -380,7 +384,7 @@ impl<R: Read> Read for TeeReader<R> {
     }
 }
 
-/// Counts and digests what is read through it.
+/// A reader that hashes and counts its data.
 struct Hashing<R> {
     source: R,
     hash: Sha256,

@@ -17,9 +17,9 @@ use std::collections::{BTreeMap, BTreeSet};
 /// One image as described by the archive.
 pub struct ArchiveImage {
     pub references: Vec<String>,
-    /// The config document to the letter.
+    /// The exact bytes of the config document.
     pub document: Vec<u8>,
-    /// Members, lowest first.
+    /// Member names of the layers, lowest first.
     pub layers: Vec<String>,
 }
 
@@ -30,8 +30,8 @@ impl ArchiveImage {
 }
 
 impl Archive {
-    /// Every image of the archive. Those for other platforms come last, so that their refusal does
-    /// not keep the others from being loaded.
+    /// Returns every image in the archive. Images for other platforms come last, so that rejecting
+    /// them does not prevent the rest from loading.
     pub fn candidates(&self) -> Result<Vec<ArchiveImage>, LoadError> {
         let has_index = self.members.contains_key("index.json");
         if !self.members.contains_key("manifest.json") {
@@ -43,14 +43,15 @@ impl Archive {
         };
         let (foreign, mut ours): (Vec<_>, Vec<_>) =
             listed.into_iter().partition(ArchiveImage::is_foreign);
-        // `manifest.json` has only the platform of the machine that saved the archive.
+        // `manifest.json` lists only the platform of the host that saved the archive.
         if has_index && !foreign.is_empty() {
             match self.oci() {
                 Ok(indexed) => {
                     let indexed = indexed.into_iter().filter(|found| !found.is_foreign());
                     indexed.for_each(|found| merge(&mut ours, found));
                 }
-                // Ours was not saved. The refusal of the foreign image says that best.
+                // The archive has no image for this platform. Rejecting the foreign image gives the
+                // clearest error.
                 Err(LoadError::NoImage | LoadError::Missing(_)) => {}
                 Err(error) => return Err(error),
             }
@@ -94,7 +95,8 @@ impl Archive {
         let mut named: BTreeSet<String> = BTreeSet::new();
         for descriptor in best_first(index.manifests) {
             let name = descriptor.reference();
-            // The same image for another platform, which does not fit better.
+            // Skip other platform variants of an image that was already selected: none is a better
+            // match.
             if name.as_ref().is_some_and(|name| named.contains(name)) {
                 continue;
             }
@@ -116,7 +118,8 @@ impl Archive {
         Ok(candidates)
     }
 
-    /// The image behind a descriptor, nameless; `None` if there is none for our guests.
+    /// Resolves a descriptor to an image without references. Returns `None` if it has no image for
+    /// the guests' platform.
     fn manifest(
         &self,
         descriptor: &Descriptor,
@@ -134,7 +137,7 @@ impl Archive {
         let document = self.blob(descriptor)?;
         let manifest: Manifest = parse(&descriptor.digest, &document)?;
         for nested in best_first(manifest.manifests.unwrap_or_default()) {
-            // An index lists all platforms, also those that were not saved.
+            // An index lists all platforms, including platforms that were not saved.
             if self.member(&blob_name(&nested.digest)?).is_err() {
                 continue;
             }
@@ -189,7 +192,8 @@ impl Descriptor {
         PlatformFit::of(self.platform.as_ref())
     }
 
-    /// A name that is only a tag (`latest`) says nothing without its repository.
+    /// Returns the image's name from the annotations. A bare tag such as `latest` is ignored,
+    /// because it lacks the repository.
     fn reference(&self) -> Option<String> {
         let annotations = self.annotations.as_ref()?;
         let full = annotations.get("io.containerd.image.name");
@@ -199,7 +203,8 @@ impl Descriptor {
     }
 }
 
-/// An archive lists an image once for each of its names.
+/// Adds an image to `candidates`, merging the names of duplicates. An archive lists an image once
+/// for each of its names.
 fn merge(candidates: &mut Vec<ArchiveImage>, mut found: ArchiveImage) {
     match candidates.iter_mut().find(|known| known.document == found.document) {
         Some(known) => {
@@ -210,8 +215,8 @@ fn merge(candidates: &mut Vec<ArchiveImage>, mut found: ArchiveImage) {
     }
 }
 
-/// Appends the foreign images that have a name which none of ours has. One without a name, such as
-/// an attestation, counts only if there is nothing else.
+/// Appends each foreign image that has a name which no native image has. An unnamed foreign image,
+/// such as an attestation, is included only if there are no native images.
 fn with_unserved(mut ours: Vec<ArchiveImage>, mut foreign: Vec<ArchiveImage>) -> Vec<ArchiveImage> {
     let served: BTreeSet<&String> = ours.iter().flat_map(|one| &one.references).collect();
     foreign
@@ -220,14 +225,15 @@ fn with_unserved(mut ours: Vec<ArchiveImage>, mut foreign: Vec<ArchiveImage>) ->
     ours
 }
 
-/// Those that are or may be for our guests. What fits alike stays in its order.
+/// Returns the descriptors that may match the guests' platform, best match first. The sort is
+/// stable.
 fn best_first(mut entries: Vec<Descriptor>) -> Vec<Descriptor> {
     entries.retain(|entry| entry.fit().is_some());
     entries.sort_by_key(Descriptor::fit);
     entries
 }
 
-/// `name:tag` as Docker shows it: the default registry and repository left out.
+/// Formats a reference as `name:tag` like Docker, omitting the default registry and `library/`.
 fn reference(text: &str) -> Result<String, LoadError> {
     match berth_model::image::reference::parse(text) {
         Some(ImageName { name, tag, digest: None }) => {
@@ -251,7 +257,7 @@ fn check_digest(what: &str, content: &[u8], expected: &str) -> Result<(), LoadEr
     Err(LoadError::Digest { what: what.to_owned(), expected: format!("sha256:{expected}") })
 }
 
-/// The digest that a name like `<digest>.json` or `blobs/sha256/<digest>` states.
+/// Extracts the digest from a name such as `<digest>.json` or `blobs/sha256/<digest>`.
 fn digest_in(name: &str) -> Option<&str> {
     let last = name.rsplit('/').next()?;
     let stem = last.strip_suffix(".json").unwrap_or(last);

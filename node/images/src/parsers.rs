@@ -15,7 +15,7 @@ use berth_node_datastore::{Datastore, DatastoreOptions};
 use std::fs;
 use std::sync::Arc;
 
-/// The most that an archive may unpack to, in bytes.
+/// Maximum uncompressed size of an archive, in bytes.
 const LIMIT: u64 = 1 << 20;
 const HOST: HostId = HostId::from_bytes([1; 16]);
 
@@ -32,14 +32,16 @@ fn archives() {
     let lower = tar_of(&[file("bin/sh", b"shell"), symlink("sh", "bin/sh"), link("ash", "bin/sh")]);
     let upper = tar_of(&[file("bin/.wh.sh", b""), file("etc/passwd", b"root:x:0:0")]);
     let plain = docker(&[lower.clone(), upper.clone()]);
-    // What a gzip unpacks to is buffered on the way to the disk, never held.
+    // Decompressed gzip data is streamed to disk through a buffer, and never held in memory as a
+    // whole.
     let fuzz = Fuzz::new([gzip(&plain), plain, oci(&[lower, upper], true)]);
     let fuzz =
         fuzz.with_memory(4 << 20, 64).with_words(&["../", "/", "manifest.json", ".wh..wh..opq"]);
     fuzz.run(|input| read(&datastore, input).map_err(|error| with_causes(&error)));
 }
 
-/// What lies beside the layers of a datastore, where every host that reaches it can write.
+/// Fuzzes the metadata files next to a layer, which any host with access to the datastore can
+/// write.
 #[test]
 fn records_of_layers() {
     let directory = tempfile::tempdir().unwrap();
@@ -64,7 +66,7 @@ fn records_of_layers() {
     });
 }
 
-/// All of a load but putting things in place.
+/// Performs all steps of a load except publishing.
 fn read(datastore: &Arc<Datastore>, input: &[u8]) -> Result<(), LoadError> {
     let watcher = LoadObserver::unheard(Arc::default());
     let disk = BaseDiskBuilder::create(datastore.clone(), HOST)?;

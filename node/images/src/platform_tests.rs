@@ -13,8 +13,8 @@ struct Layout {
 }
 
 impl Layout {
-    /// An image whose index lists `platforms`. Only those of `saved` are in the archive, and only
-    /// the first of these is in `manifest.json`.
+    /// Adds an image whose index lists `platforms`. Only the platforms in `saved` are in the
+    /// archive, and only the first of them is in `manifest.json`.
     fn with(mut self, name: &str, platforms: &[&str], saved: &[&str]) -> Layout {
         let mut entries = Vec::new();
         for architecture in platforms {
@@ -43,7 +43,8 @@ impl Layout {
         self
     }
 
-    /// `reference architecture` of each image that was loaded, and the error.
+    /// Loads the archive. Returns `reference architecture` for each loaded image, and the error, if
+    /// any.
     async fn load(mut self) -> (Vec<String>, Option<String>) {
         let index = json!({"manifests": self.index});
         for (name, document) in [("manifest.json", json!(self.docker)), ("index.json", index)] {

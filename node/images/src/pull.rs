@@ -29,14 +29,14 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
 
-/// Layers of one image that are downloaded at once, as Docker Engine does.
+/// Maximum concurrent layer downloads per image, as in Docker Engine.
 const AT_ONCE: usize = 3;
-/// Broken connections in a row, none of which brought anything.
+/// Maximum consecutive download failures without progress.
 const FAILURES_MAX: u32 = 5;
-/// Bytes that are written at once.
+/// Size of the chunks in which downloaded data is written.
 const PIECE: usize = 1 << 20;
 
-/// Layers by the digests that a manifest has of them.
+/// Layers, keyed by their blob digest in the manifest.
 type ByBlob = BTreeMap<BlobDigest, Arc<ReadLayer>>;
 
 /// An image that exists on the datastore.
@@ -45,7 +45,7 @@ type StoredImage = (config::ParsedImageConfig, Vec<ImageLayer>);
 /// A progress event of a pull or push.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TransferEvent {
-    /// The registry has the image of this tag or digest.
+    /// The registry has the image for this tag or digest.
     Pulling {
         tag: String,
     },
@@ -69,7 +69,7 @@ pub enum TransferError {
 pub(super) struct TransferListener(pub mpsc::Sender<TransferEvent>);
 
 impl TransferListener {
-    /// Must be heard; fails if the client left.
+    /// Sends an event, waiting if the channel is full. Fails if the client has disconnected.
     pub async fn tell(&self, told: TransferEvent) -> Result<(), LoadError> {
         self.0.send(told).await.map_err(|_| LoadError::Cancelled)
     }
@@ -78,14 +78,15 @@ impl TransferListener {
         self.tell(TransferEvent::Layer { layer: layer.to_owned(), step }).await
     }
 
-    /// May be left out: the next step says more.
+    /// Sends a progress event, or drops it if the channel is full. A later event supersedes it.
     pub fn mention(&self, layer: &str, step: LayerStep) {
         let _ = self.0.try_send(TransferEvent::Layer { layer: layer.to_owned(), step });
     }
 }
 
 impl Loader {
-    /// Dropping the future cancels the work; what was loaded until then stands.
+    /// Pulls the requested images. Dropping the future cancels the work, but images that are
+    /// already loaded remain.
     pub async fn pull(
         &self,
         shelf: TenantImageView,
@@ -125,7 +126,8 @@ impl Loader {
     }
 }
 
-/// The result of the last pull, if the endpoint still has it and the registry has nothing newer.
+/// Returns the result of the last pull, if the endpoint still has the image and the registry has
+/// nothing newer.
 async fn up_to_date(
     session: &RegistrySession,
     shelf: &TenantImageView,
@@ -193,7 +195,8 @@ impl Inner {
         Ok((described, layers))
     }
 
-    /// Every layer: those that the endpoint has from the datastore, the others from the registry.
+    /// Gets all layers of an image: from the datastore if the endpoint already has them, and
+    /// otherwise from the registry.
     async fn fetch_all(
         &self,
         session: &RegistrySession,
@@ -204,7 +207,7 @@ impl Inner {
         listener: &TransferListener,
     ) -> Result<FetchedLayers, TransferError> {
         let (mut stored, mut wanted) = (BTreeMap::new(), Vec::new());
-        // An image may have one of them many times.
+        // An image may list the same layer several times.
         let mut asked = BTreeSet::new();
         let (on, ids) = (shelf.clone(), ids.to_vec());
         let look = move || Ok(ids.iter().map(|id| on.layer(*id)).collect::<Vec<_>>());
@@ -237,7 +240,8 @@ impl Inner {
         Ok(FetchedLayers { layers, new })
     }
 
-    /// Puts layers that are on the datastore into the disk, while others come.
+    /// Starts a task that writes already stored layers to the base disk while the other layers
+    /// download.
     fn reread(
         &self,
         stored: BTreeMap<BlobDigest, (StoredLayer, LayerLabel)>,
@@ -292,13 +296,13 @@ impl Inner {
         self.metrics.registry_received.inc_by(download.received);
         let layer = download.intake.ok_or(LoadError::Cancelled)?.finish().await?;
         listener.layer(&short, LayerStep::Downloaded).await?;
-        // It was, while it came.
+        // The layer was already extracted during the download.
         let all = layer.layer.record.size;
         listener.mention(&short, LayerStep::Extracting { current: all, total: all });
         Ok(layer)
     }
 
-    /// The part that needs no registry any more.
+    /// Builds and publishes the image from its layers. Needs no registry access.
     async fn assemble_image(
         self: &Arc<Self>,
         shelf: &TenantImageView,
@@ -318,8 +322,8 @@ impl Inner {
     }
 }
 
-/// The layers of an image that the endpoint has. Looked for off the actors' threads: a datastore may take
-/// long to answer.
+/// Returns the image's layers if the endpoint has the image. Runs on a blocking thread, because a
+/// datastore may be slow.
 async fn find(
     shelf: &TenantImageView,
     described: &config::ParsedImageConfig,
@@ -328,20 +332,20 @@ async fn find(
     blocking(move || Ok(shelf.image(&described))).await
 }
 
-/// All layers of an image, lowest first, and the labels of those that were downloaded.
+/// All layers of an image, lowest first, and the labels of the downloaded layers.
 struct FetchedLayers {
     layers: Vec<Arc<ReadLayer>>,
     new: Vec<String>,
 }
 
-/// A layer on its way in. It is gone once the work on it failed.
+/// A layer download in progress. `intake` is `None` after its worker has failed.
 struct Download {
     intake: Option<Intake<ReadLayer>>,
     received: u64,
 }
 
 impl Download {
-    /// Takes what comes, from where it stands.
+    /// Downloads the rest of the layer, resuming after the bytes already received.
     async fn receive(
         &mut self,
         session: &RegistrySession,
@@ -354,7 +358,8 @@ impl Download {
             return Ok(());
         }
         let (mut response, start) = session.blob(wanted.digest, held).await?;
-        // Of a registry that sends all of it again, what is there already.
+        // Number of bytes to skip if the registry ignored the range request and resends the whole
+        // blob.
         let mut known = held - start;
         let mut piece: Vec<u8> = Vec::with_capacity(PIECE);
         loop {

@@ -20,13 +20,13 @@ use tokio::sync::mpsc;
 
 const AT_ONCE: usize = 3;
 const PIECE: usize = 256 << 10;
-/// Tries of one upload.
+/// Maximum attempts for one upload.
 const TRIES: u32 = 3;
 const CONFIG: &str = "application/vnd.docker.container.image.v1+json";
 const LAYER: &str = "application/vnd.docker.image.rootfs.diff.tar.gzip";
 
 impl Loader {
-    /// Answers digest and size of the manifest.
+    /// Pushes an image, and returns the digest and size of its manifest.
     pub async fn push(
         &self,
         datastore: Arc<Datastore>,
@@ -96,7 +96,7 @@ impl Inner {
     ) -> Result<Descriptor, TransferError> {
         let short = layer.record.id.short();
         let mounted = || LayerStep::Mounted(related.unwrap_or_default().to_owned());
-        // An upload that was begun in vain and is as good for what follows.
+        // An upload session opened by a failed mount attempt, which is reused below.
         let mut upload = None;
         if let Some((digest, size)) = layer.known_packed() {
             let descriptor = Descriptor::new(LAYER, digest, size);
@@ -147,7 +147,7 @@ impl Inner {
     }
 }
 
-/// A file for the body of a request, read off the actors' threads.
+/// Streams a file as a request body, reading it on a blocking thread.
 fn pieces(
     section: SpoolSection,
     short: String,

@@ -15,12 +15,12 @@ pub type PullKey = (EndpointId, String);
 /// The result of a recent pull.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RecentPull {
-    /// Of the manifest or index that the name led to.
+    /// Digest of the manifest or index that the name resolved to.
     pub digest: BlobDigest,
     pub image: ImageId,
 }
 
-/// The most recent is last.
+/// A bounded cache of recent pulls, most recent last.
 #[derive(Default)]
 pub struct RecentPulls(Mutex<VecDeque<(PullKey, RecentPull)>>);
 

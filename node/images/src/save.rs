@@ -25,9 +25,9 @@ const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 /// The encoding of layers in the archive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LayerEncoding {
-    /// As `docker save` has them.
+    /// Uncompressed, as `docker save` writes them.
     Unpacked,
-    /// As they came here, so that they can be pushed from elsewhere to the bit.
+    /// The blobs as received, so that another host can push identical bytes.
     Stored,
 }
 
@@ -59,8 +59,8 @@ pub struct SavePlan {
 }
 
 impl SavePlan {
-    /// Looks at everything that is needed, so that what is missing is said before the first byte.
-    /// Blocks.
+    /// Looks up all configs and layers, so that a missing one is reported before any output is
+    /// written. Blocking.
     pub fn prepare(sources: Vec<SaveSource>, form: LayerEncoding) -> Result<SavePlan, LoadError> {
         let mut blobs = BTreeMap::new();
         let (mut index, mut manifest) = (Vec::new(), Vec::new());
@@ -123,7 +123,7 @@ impl SavePlan {
         Ok(SavePlan { blobs, files })
     }
 
-    /// Writes it all. Blocks for as long as the other end does.
+    /// Writes the archive. Blocks while the receiver is not reading.
     pub fn write(self, sink: mpsc::Sender<Vec<u8>>) -> Result<(), LoadError> {
         let sink = ChunkWriter { sink, held: Vec::with_capacity(PIECE) };
         self.write_tar(sink)
@@ -137,7 +137,8 @@ impl SavePlan {
         }
         let layers: Vec<StoredLayer> = self.blobs.values().filter_map(Blob::layer).collect();
         for (name, blob) in self.blobs {
-            // A client may take them slowly.
+            // Keep protecting the layers from garbage collection, because the client may read
+            // slowly.
             layers.iter().for_each(StoredLayer::keep);
             let entry = member(&format!("blobs/sha256/{name}"), TarKind::File);
             match blob {
@@ -165,7 +166,7 @@ fn tagged(id: &LayerId) -> String {
     format!("sha256:{id}")
 }
 
-/// One for each name of the image.
+/// Returns one index entry for each name of the image.
 fn index_entries(entry: Value, tags: &[String]) -> Vec<Value> {
     if tags.is_empty() {
         return vec![entry];
@@ -182,7 +183,7 @@ fn index_entries(entry: Value, tags: &[String]) -> Vec<Value> {
     tags.iter().map(named).collect()
 }
 
-/// With the registry and library that Docker leaves out.
+/// Expands a reference with the default registry and `library/`, which Docker omits.
 fn canonical(reference: &str) -> String {
     match reference.split_once('/') {
         None => format!("docker.io/library/{reference}"),
@@ -194,7 +195,7 @@ fn canonical(reference: &str) -> String {
 }
 
 fn member(path: &str, kind: TarKind) -> TarEntry {
-    // The same image is the same archive.
+    // A fixed mtime makes the archive reproducible.
     TarEntry { mtime: 0, ..berth_tar::entry(path, kind) }
 }
 

@@ -29,7 +29,7 @@ impl Spool {
         Ok(Spool { file: Arc::new(file), length: 0 })
     }
 
-    /// All that `from` gives.
+    /// Appends all data from `from`, and returns the section that holds it.
     pub fn keep(&mut self, mut from: impl Read) -> Result<SpoolSection, StoreError> {
         let start = self.length;
         let mut piece = vec![0; PIECE];
@@ -48,7 +48,8 @@ impl Spool {
 pub(super) fn spool_error(datastore: &Datastore, error: io::Error) -> LoadError {
     let name = &datastore.name;
     if is_full(&error) {
-        // The next collection will make some, though less may be free than it looks at.
+        // Ask the next collection to free space, even if the datastore is above its free-space
+        // threshold.
         super::collect::want_room(datastore);
         LoadError::DatastoreFull { datastore: name.clone() }
     } else {
@@ -74,7 +75,7 @@ pub struct SpoolSection {
 }
 
 impl SpoolSection {
-    /// The first `length` bytes of a file.
+    /// Returns a section for the first `length` bytes of `file`.
     pub fn of(file: Arc<File>, length: u64) -> SpoolSection {
         SpoolSection { file, position: 0, end: length }
     }

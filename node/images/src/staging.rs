@@ -2,7 +2,7 @@
 //! atomically.
 //!
 //! Guarantees:
-//! - Two hosts that create the same object at once both end up with a complete one.
+//! - Two hosts that create the same object at once both end up with a complete object.
 //! - A crash leaves only a directory in the spool. [`sweep`] removes it, or [`sweep_lost`] if the
 //!   host never returns.
 
@@ -14,7 +14,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-/// A host whose lease has been silent for so long is not waited for.
+/// A host counts as lost once its lease has not been renewed for this long.
 const LOST: Duration = Duration::from_secs(24 * 3600);
 
 /// A staging directory that is removed on drop.
@@ -30,8 +30,8 @@ impl StagingDirectory {
         Ok(StagingDirectory { path })
     }
 
-    /// Moves the directory to `place`, unless `is_whole` finds a complete copy there. The move is
-    /// durable after [`settle`].
+    /// Moves the directory to `destination`, unless `is_complete` finds a complete copy there. The
+    /// move is durable after [`settle`].
     pub fn publish(
         &self,
         datastore: &Datastore,
@@ -43,7 +43,8 @@ impl StagingDirectory {
         fs::create_dir_all(parent)?;
         let renamed = match fs::rename(&self.path, place) {
             Err(error) if !is_whole() && is_occupied(&error) => {
-                // Something incomplete stands there, from a time or tool that did not move whole ones.
+                // The destination holds an incomplete copy, left by a release or tool that did not
+                // move directories atomically.
                 let aside = datastore.trash().join(berth_node_base::randomness::word());
                 fs::rename(place, &aside)?;
                 let renamed = fs::rename(&self.path, place);
@@ -53,7 +54,7 @@ impl StagingDirectory {
             renamed => renamed,
         };
         match renamed {
-            // Another host was faster; what it made has the same content.
+            // Another host published the same content first.
             Err(error) if is_occupied(&error) && is_whole() => {}
             renamed => renamed?,
         }
@@ -61,7 +62,7 @@ impl StagingDirectory {
     }
 }
 
-/// Syncs the directories above `place`, and with them all that was moved there.
+/// Syncs the two directories above `destination`, which makes all moves into them durable.
 pub fn settle(datastore: &Datastore, place: &Path) -> io::Result<()> {
     let parent = place.parent().unwrap_or(&datastore.path);
     sync_directory(parent)?;
@@ -80,7 +81,7 @@ impl Drop for StagingDirectory {
     }
 }
 
-/// Deletes what a node of this host left in the spool when it was killed.
+/// Deletes the staging directories that a killed node of this host left in the spool.
 pub fn sweep(datastore: &Datastore, host: HostId) -> io::Result<usize> {
     let mut swept = 0;
     for entry in fs::read_dir(datastore.spool())? {
@@ -93,14 +94,15 @@ pub fn sweep(datastore: &Datastore, host: HostId) -> io::Result<usize> {
     Ok(swept)
 }
 
-/// Deletes what hosts left that are lost; `now` is by the datastore's clock.
+/// Deletes the staging directories of lost hosts. `now` is the time by the datastore's clock.
 pub fn sweep_lost(datastore: &Datastore, now: SystemTime) -> io::Result<usize> {
     let mut swept = 0;
     let is_old = |then| now.duration_since(then).is_ok_and(|since| since >= LOST);
     for entry in fs::read_dir(datastore.spool())? {
         let entry = entry?;
         let Some(host) = entry.file_name().to_str().and_then(maker) else { continue };
-        // A host without a keeper has no lease; what it began within that time may still be in work.
+        // A host without a keeper has no lease, so also check the directory's age: a recent
+        // directory may still be in use.
         if written(&datastore.lease(host))?.is_none_or(is_old)
             && written(&entry.path())?.is_some_and(is_old)
         {
@@ -111,7 +113,7 @@ pub fn sweep_lost(datastore: &Datastore, now: SystemTime) -> io::Result<usize> {
     Ok(swept)
 }
 
-/// When it was last written; `None` if it is not there.
+/// Returns the modification time of `path`, or `None` if it does not exist.
 fn written(path: &Path) -> io::Result<Option<SystemTime>> {
     match fs::metadata(path).and_then(|found| found.modified()) {
         Ok(written) => Ok(Some(written)),
@@ -124,7 +126,7 @@ fn prefix(host: HostId) -> String {
     format!("base-{host}-")
 }
 
-/// Whose draft has this name.
+/// Parses the owning host from the name of a staging directory.
 fn maker(name: &str) -> Option<HostId> {
     let (host, _) = name.strip_prefix("base-")?.rsplit_once('-')?;
     host.parse().ok()

@@ -24,12 +24,13 @@ pub struct TenantImageView {
 }
 
 impl TenantImageView {
-    /// A layer that the endpoint has.
+    /// Returns the layer if it is on the datastore and this endpoint has access to it.
     pub fn layer(&self, id: LayerId) -> Option<StoredLayer> {
         StoredLayer::find(&self.datastore, id).filter(|_| self.mark(id).exists())
     }
 
-    /// The layers of an image, if the endpoint has all of them and the base disk is there.
+    /// Returns the layers of an image, if the base disk exists and this endpoint has access to
+    /// every layer.
     pub fn image(&self, described: &ParsedImageConfig) -> Option<Vec<ImageLayer>> {
         base_disk::find(&self.datastore, described.id)?;
         let layer = |id: &LayerId| {
@@ -56,7 +57,8 @@ impl TenantImageView {
         self.admit(&layers).map(|()| true)
     }
 
-    /// The endpoint has shown these, which are in place.
+    /// Grants the endpoint access to `layers`, which it has supplied and which are already
+    /// published.
     pub fn admit(&self, layers: &[ImageLayer]) -> Result<(), LoadError> {
         for layer in layers {
             File::create(self.mark(layer.id))

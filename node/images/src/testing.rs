@@ -56,7 +56,7 @@ pub fn config_of(layers: &[Vec<u8>]) -> Vec<u8> {
 
 pub type Members = BTreeMap<String, Vec<u8>>;
 
-/// What `docker save` writes, as members, so that a test can spoil one.
+/// Returns the members of a `docker save` archive, so that a test can corrupt them individually.
 pub fn docker_members(layers: &[Vec<u8>], tag: &str) -> Members {
     members_with(config_of(layers), layers, tag)
 }
@@ -82,12 +82,12 @@ pub fn docker(layers: &[Vec<u8>]) -> Vec<u8> {
     archive_of(&docker_members(layers, "test:1"))
 }
 
-/// With a config that need not be theirs.
+/// Builds a `docker save` archive with a config that need not match the layers.
 pub fn docker_with(config: Vec<u8>, layers: &[Vec<u8>]) -> Vec<u8> {
     archive_of(&members_with(config, layers, "test:1"))
 }
 
-/// A small image named `sample:1`, for tests of those who carry archives.
+/// Builds a small image archive named `sample:1`, for tests of code that transfers archives.
 pub fn sample_archive() -> Vec<u8> {
     let layer = tar_of(&[file("bin/sh", &[1; 200_000]), symlink("sh", "bin/sh")]);
     archive_of(&docker_members(&[layer], "sample:1"))

@@ -1,4 +1,4 @@
-//! Hand-made archives, and what becomes of them on a datastore.
+//! Tests that load synthetic archives onto a datastore.
 
 use super::*;
 use crate::testing::*;
@@ -116,7 +116,7 @@ impl Store {
         self.datastore.base(image)
     }
 
-    /// Lines of `unsquashfs -lln`, without times: `mode owner size name`.
+    /// Returns the lines of `unsquashfs -lln` without timestamps: `mode owner size name`.
     fn listing(&self, image: ImageId) -> Vec<String> {
         let output = Command::new("unsquashfs").arg("-lln").arg(self.base(image)).output().unwrap();
         assert!(output.status.success(), "{output:?}");
@@ -142,7 +142,7 @@ impl Store {
         output.stdout
     }
 
-    /// Everything on the datastore but its own directories and marker.
+    /// Lists everything on the datastore except its fixed directories and marker file.
     pub fn left(&self) -> Vec<PathBuf> {
         let mut left = Vec::new();
         for directory in ["images", "layers", "spool", "trash"] {
@@ -152,7 +152,7 @@ impl Store {
         left
     }
 
-    /// Waits for work that was given up.
+    /// Waits until cancelled work has removed all of its files.
     pub async fn emptied(&self) {
         let empty = async {
             while !self.left().is_empty() {
@@ -217,7 +217,7 @@ async fn layers_are_flattened_with_everything_that_a_tar_can_say() {
     assert!(!names.iter().any(|name| name.contains("gone") || name.contains("etc/old")));
     assert!(names.contains(&format!("/{long}")));
     assert_eq!(store.cat(image.id, "bin/one"), b"second");
-    // Both names were given to the first `bin/one` and still are.
+    // Both hard links still refer to the lower layer's `bin/one`.
     assert_eq!(store.cat(image.id, "bin/two"), b"first");
     assert_eq!(store.cat(image.id, "etc/alias"), b"first");
     assert_eq!(store.cat(image.id, &long), b"deep");
@@ -293,7 +293,7 @@ async fn loads_of_one_image_at_once_all_succeed_and_leave_one() {
     let loads = (0..4).map(|_| store.load(&archive));
     let images = futures_util::future::join_all(loads).await;
     assert!(images.iter().all(|image| image.is_ok()), "{images:?}");
-    // The image, and its layer.
+    // One image and one layer.
     assert_eq!(store.left().len(), 2);
 }
 

@@ -1,4 +1,4 @@
-//! Images over a registry and back, saved and loaded again, made of a layer, and collected.
+//! Tests of push, pull, save, commit and garbage collection.
 
 use super::layers::StoredLayer;
 use super::tests::{Store, store};
@@ -117,12 +117,12 @@ async fn an_image_goes_to_a_registry_and_comes_back_the_same() {
     assert_eq!(pulled.references, [format!("{name}:1"), format!("{name}@{digest}")]);
     assert_eq!(has(&told, &LayerStep::Pulled), 2);
     assert_eq!(there.cat(pulled.id, "a"), [7; 300_000]);
-    // What came packed goes out as it came.
+    // Pulled layers are pushed as the same compressed bytes.
     assert_eq!(there.push(&played, image.id, "3").await.0, digest);
     let blobs = played.count("GET /v2/app/blobs/");
     let (_, told) = there.pull(&played, "2").await.unwrap();
     assert_eq!(has(&told, &LayerStep::Present), 2);
-    // Only the config again.
+    // Only the config is downloaded again.
     assert_eq!(played.count("GET /v2/app/blobs/"), blobs + 1);
     assert!(there.pull(&played, "4").await.unwrap_err().contains("manifest unknown"));
     played.stop().await;
@@ -175,7 +175,7 @@ async fn a_layer_is_requested_again_when_the_registry_says() {
 #[actix_rt::test]
 async fn a_download_that_breaks_off_goes_on_where_it_stood() {
     let (played, here, there) = (Played::start(), store(), store());
-    // Data that does not pack, so that half of it is something.
+    // Incompressible data, so that half of the blob is a substantial amount.
     let noise: Vec<u8> =
         (0..2_000_000_u64).map(|n| (n.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 53) as u8).collect();
     let image = here.load(&docker(&[tar_of(&[file("a", &noise)])])).await.unwrap();
@@ -184,7 +184,7 @@ async fn a_download_that_breaks_off_goes_on_where_it_stood() {
         let content = played.content.lock().unwrap();
         content.objects.iter().max_by_key(|(_, bytes)| bytes.len()).unwrap().0.clone()
     };
-    // It is there under its upload's name too.
+    // The blob is also stored under its upload's name.
     let layer = format!("sha256:{}", largest.trim_start_matches("sha256:"));
     played.content.lock().unwrap().fragile = Some(layer.clone());
     let (pulled, told) = there.pull(&played, "1").await.unwrap();
@@ -239,7 +239,8 @@ async fn a_registry_that_gives_nothing_holds_up_only_those_who_named_it() {
     quick.stop().await;
 }
 
-/// Pulls until others on the same thread see that the datastore keeps the pull waiting.
+/// Pulls to a datastore that blocks, and returns once another task on the same thread observes the
+/// blocked read.
 async fn pull_to_one_that_does_not_answer() {
     let (played, here, there) = (Played::start(), store(), store());
     let image = here.load(&docker(&layers())).await.unwrap();
@@ -253,7 +254,7 @@ async fn pull_to_one_that_does_not_answer() {
         let others = async {
             let mut to_write = File::options();
             to_write.write(true).custom_flags(libc::O_NONBLOCK);
-            // Fails as long as nobody waits.
+            // The open fails until a reader is blocked on the FIFO.
             while to_write.open(&record).is_err() {
                 tokio::task::yield_now().await;
             }
@@ -267,7 +268,7 @@ async fn pull_to_one_that_does_not_answer() {
 #[test]
 fn a_datastore_that_does_not_answer_holds_up_only_those_who_pull_to_it() {
     let (done, over) = std::sync::mpsc::channel();
-    // A thread that is held up cannot say so itself.
+    // Use a separate thread, because a blocked thread cannot report its own timeout.
     std::thread::spawn(move || {
         actix_rt::System::new().block_on(pull_to_one_that_does_not_answer());
         done.send(())
@@ -301,7 +302,7 @@ async fn a_saved_image_loads_with_the_same_id_and_saves_as_the_same_bytes() {
     assert_eq!((loaded.id, loaded.layers), (packed.id, packed.layers));
     assert_eq!(loaded.references, ["team/app:2", "app:1"]);
     assert_eq!(there.save(packed.id, &["team/app:2", "app:1"]).await, archive);
-    // Readers of OCI layouts, which do not know the older manifest.
+    // Simulate a reader of OCI layouts, which ignores `manifest.json`.
     let disk =
         BaseDiskBuilder::create(here.datastore.clone(), HostId::from_bytes([1; 16])).unwrap();
     let watcher = LoadObserver::unheard(Arc::default());
@@ -377,12 +378,12 @@ async fn who_only_names_a_layer_of_another_endpoint_does_not_get_it() {
     let image = store.load(&docker(&layers())).await.unwrap();
     let thief =
         TenantImageView { endpoint: berth_model::EndpointId::from_bytes([8; 16]), ..store.shelf() };
-    // The right config, and nothing behind it.
+    // The correct config, but empty layers.
     let hollow = [tar_of(&[]), tar_of(&[])];
     let archive = docker_with(config_of(&layers()), &hollow);
     let refused = store.load_to(thief.clone(), &archive).await.unwrap_err();
     assert!(refused.contains("does not have the digest"), "{refused}");
-    // Who has it may load it, and then needs to show it no more.
+    // Once the endpoint has supplied the real layers, it need not supply them again.
     assert_eq!(store.load_to(thief.clone(), &docker(&layers())).await.unwrap().id, image.id);
     assert_eq!(store.load_to(thief, &archive).await.unwrap().id, image.id);
 }
@@ -400,7 +401,7 @@ async fn what_nobody_needs_goes_after_its_grace_and_shared_layers_stay() {
     assert_eq!((done.images, done.layers), (1, 1));
     assert!(done.bytes > 0);
     assert!(!store.base(first.id).exists() && store.base(second.id).exists());
-    // What is loaded again is needed again, though the fleet does not say so yet.
+    // Loading an image again marks it as in use, even before the fleet records it.
     let both = BTreeSet::from([first.id, second.id]);
     store.load(&docker(&layers())).await.unwrap();
     assert_eq!(collect(&store.datastore, &both, Duration::ZERO).unwrap(), Collected::default());

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::mpsc;
 
-/// Tells the work that nobody waits for it any more.
+/// Sets a cancellation flag when dropped.
 #[derive(Default)]
 pub struct CancelOnDrop {
     pub flag: Arc<AtomicBool>,
@@ -23,7 +23,7 @@ impl Drop for CancelOnDrop {
 pub struct LoadObserver {
     sender: mpsc::Sender<Progress>,
     cancelled: Arc<AtomicBool>,
-    /// Layer and mebibytes that were last told.
+    /// The layer and the 4 MiB step of the last progress report.
     told: RefCell<(String, u64)>,
 }
 
@@ -32,17 +32,17 @@ impl LoadObserver {
         LoadObserver { sender, cancelled, told: RefCell::default() }
     }
 
-    /// Of work whose steps nobody hears of.
+    /// Creates an observer that discards progress reports.
     pub fn unheard(cancelled: Arc<AtomicBool>) -> LoadObserver {
         LoadObserver::new(mpsc::channel(1).0, cancelled)
     }
 
-    /// Fails once nobody waits any more.
+    /// Fails if the load has been cancelled.
     pub fn go_on(&self) -> Result<(), LoadError> {
         if self.cancelled.load(Ordering::Relaxed) { Err(LoadError::Cancelled) } else { Ok(()) }
     }
 
-    /// Every few mebibytes, and at a layer's end.
+    /// Reports progress, at most every 4 MiB and at the end of a layer.
     pub fn progress(&self, layer: &str, current: u64, total: u64) {
         let mut told = self.told.borrow_mut();
         let step = current >> 22;
@@ -51,7 +51,7 @@ impl LoadObserver {
         }
         *told = (layer.to_owned(), step);
         let (current, total) = (Bytes(current), Bytes(total));
-        // A full channel means that the client is slower than the work: it hears of the next step.
+        // Drop the report if the channel is full. A slow client receives a later report instead.
         let _ = self.sender.try_send(Progress { layer: layer.to_owned(), current, total });
     }
 }

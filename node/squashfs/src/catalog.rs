@@ -10,16 +10,16 @@ use crate::tree::{Inode, InodeSource, Tree};
 use berth_tar::{TarEntry, TarKind};
 use std::collections::BTreeMap;
 
-/// Names that one part of a directory lists; the kernel skips parts when it looks for one.
+/// Maximum entries per directory header. The kernel skips whole headers during a lookup.
 const PART: usize = 64;
-/// What the kernel adds for `.` and `..` to a directory's length.
+/// Bytes that the kernel counts for `.` and `..` in a directory's size.
 const DOTS: u32 = 3;
-/// From an inode's short form to its long one.
+/// Difference between an inode's basic type and its extended type.
 const LONG: u16 = 7;
-/// Name spaces of attributes that a squashfs has.
+/// The extended attribute namespaces that squashfs supports, with their ids.
 const SPACES: [(&[u8], u16); 3] = [(b"user.", 0), (b"trusted.", 1), (b"security.", 2)];
 
-/// Why a tree cannot be a disk.
+/// The reason a tree cannot be encoded as a squashfs.
 #[derive(Debug, thiserror::Error)]
 pub enum CatalogError {
     #[error("`{path}` has user or group id {id}, which is not valid on Linux")]
@@ -28,17 +28,17 @@ pub enum CatalogError {
     Owners,
 }
 
-/// Tables that lack only their place on the disk.
+/// The encoded metadata tables, before they are placed on the disk.
 #[derive(Default)]
 pub struct Catalog {
     pub inodes: Table,
     pub directories: Table,
-    /// Where each inode is, by its number less one.
+    /// Reference to each inode, indexed by inode number minus one.
     pub places: Vec<u64>,
     pub owners: Vec<u32>,
     pub attributes: Attributes,
     pub root: u64,
-    /// Start and length of all data that has a name.
+    /// Start and length of the data of every file in the tree.
     pub live: Vec<(u64, u64)>,
     known_owners: BTreeMap<u32, u16>,
 }
@@ -46,15 +46,16 @@ pub struct Catalog {
 #[derive(Default)]
 pub struct Attributes {
     pub values: Table,
-    /// Each a set that some inode has: where it is, how many there are, how long a list of them is.
+    /// One xattr id entry per distinct attribute set: its position, its number of attributes and
+    /// the size of its name list.
     pub sets: Vec<[u8; 16]>,
     known: BTreeMap<Vec<u8>, u32>,
 }
 
-/// An inode of the tree on its way to the disk.
+/// The number, link count and table position of an inode during encoding.
 #[derive(Clone, Copy, Default)]
 struct Numbered {
-    /// From 1; zero if it has no name any more.
+    /// Inode number, starting at 1. Zero if no name refers to the inode.
     number: u32,
     names: u32,
     place: Option<TablePosition>,
@@ -66,7 +67,7 @@ struct Child<'t> {
 }
 
 impl Catalog {
-    /// `extent` says where the data of a file lies.
+    /// Encodes `tree`. `extent` returns the location of a file's data.
     pub fn new<'t>(
         tree: &'t Tree,
         extent: impl Fn(InodeSource) -> Option<&'t Extent>,
@@ -88,7 +89,7 @@ impl Catalog {
             }
         }
         catalog.places = vec![0; count as usize];
-        // A name is longer than that of the directory it is in, so going back meets it first.
+        // A path sorts after its parent directory, so reverse order visits children first.
         for (path, inode) in tree.names().rev() {
             let Inode { entry, source } = &tree.inodes()[inode];
             if numbered[inode].place.is_some() {
@@ -144,7 +145,8 @@ impl Catalog {
             TarKind::Character { major, minor } | TarKind::Block { major, minor } => {
                 words(&mut inode, &[names, device(*major, *minor), attributes]);
             }
-            // A tree has inodes of no other kind: links are names of theirs, directories are not here.
+            // `Link` and `Directory` cannot occur here: hard links are only names, and directories
+            // are encoded separately.
             TarKind::Fifo | TarKind::Link(_) | TarKind::Directory => {
                 words(&mut inode, &[names, attributes]);
             }
@@ -154,7 +156,8 @@ impl Catalog {
         Ok(place)
     }
 
-    /// `(number, parent)` are those of the directory and the one that it is in.
+    /// Encodes a directory. `number` and `parent` are the inode numbers of the directory and its
+    /// parent.
     fn directory<'t>(
         &mut self,
         path: &[u8],
@@ -171,7 +174,8 @@ impl Catalog {
             let base = look(first.inode).0;
             let block = base.place.unwrap_or_default().block;
             let delta = |inode: u32| i16::try_from(i64::from(inode) - i64::from(base.number)).ok();
-            // All of one part have their inodes in one block, and numbers that are near.
+            // All entries under one header must have their inodes in the same block, with numbers
+            // within an `i16` of the first.
             let fits = |child: &&Child| {
                 let (other, _) = look(child.inode);
                 other.place.unwrap_or_default().block == block && delta(other.number).is_some()
@@ -211,7 +215,7 @@ impl Catalog {
         Ok(place)
     }
 
-    /// What all inodes begin with.
+    /// Encodes the header common to all inodes.
     fn head(
         &mut self,
         path: &[u8],
@@ -219,7 +223,7 @@ impl Catalog {
         number: u32,
     ) -> Result<Vec<u8>, CatalogError> {
         let (user, group) = (self.owner(path, entry.uid)?, self.owner(path, entry.gid)?);
-        // Everybody may follow a link, whatever its archive says.
+        // Symlinks always have mode 0777, regardless of the archive.
         let is_link = matches!(entry.kind, TarKind::Symlink(_));
         let mode = if is_link { 0o777 } else { entry.mode as u16 };
         let mut head = Vec::with_capacity(64);
@@ -245,7 +249,8 @@ impl Catalog {
 }
 
 impl Attributes {
-    /// The number of a set; what a squashfs has no name space for is left out.
+    /// Returns the index of an attribute set, adding the set if it is new. Attributes in
+    /// unsupported namespaces are dropped.
     fn index(&mut self, attributes: &[(Vec<u8>, Vec<u8>)]) -> u32 {
         let (mut set, mut count, mut listed) = (Vec::new(), 0_u32, 0);
         for (name, value) in attributes {
@@ -281,7 +286,7 @@ impl Attributes {
     }
 }
 
-/// Parent and last part.
+/// Splits a path into its parent and its last component.
 fn split(path: &[u8]) -> (&[u8], &[u8]) {
     match path.iter().rposition(|byte| *byte == b'/') {
         Some(slash) => (&path[..slash], &path[slash + 1..]),
@@ -293,7 +298,7 @@ fn words(to: &mut Vec<u8>, words: &[u32]) {
     words.iter().for_each(|word| to.extend(word.to_le_bytes()));
 }
 
-/// As directories say it.
+/// Returns the basic inode type, as used in directory entries.
 const fn type_of(kind: &TarKind) -> u16 {
     match kind {
         TarKind::Directory => 1,

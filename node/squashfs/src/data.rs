@@ -6,38 +6,38 @@ use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::FileExt as _;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Bytes of a file that are compressed together.
+/// Data block size: the unit in which a file is compressed.
 pub const BLOCK: usize = 128 << 10;
-/// In a block's length: it is not compressed.
+/// Flag in a block's length that marks the block as uncompressed.
 const RAW: u32 = 1 << 24;
-/// Packed bytes that are written at once.
+/// Amount of compressed data that is buffered before a write.
 const PIECE: usize = 1 << 20;
 static ZEROS: [u8; BLOCK] = [0; BLOCK];
 
 pub struct DataArea {
     file: File,
-    /// Where the next file goes.
+    /// Offset at which the next file is written.
     end: AtomicU64,
 }
 
-/// Where the data of one file lies.
+/// The location of one file's data.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Extent {
     pub start: u64,
-    /// Packed length of each block; zero is a block of zeros that lies nowhere.
+    /// Compressed length of each block. Zero marks a sparse block, which is not stored.
     pub blocks: Vec<u32>,
-    /// Bytes of the file that lie nowhere.
+    /// Number of the file's bytes in sparse blocks.
     pub holes: u64,
 }
 
 impl Extent {
-    /// Bytes on the disk.
+    /// Returns the number of bytes stored on disk.
     pub fn length(&self) -> u64 {
         self.blocks.iter().map(|block| u64::from(block & !RAW)).sum()
     }
 }
 
-/// Which side failed.
+/// Distinguishes a failure to read the source from a failure to write the disk.
 #[derive(Debug)]
 pub enum StoreError {
     Read(io::Error),
@@ -49,7 +49,7 @@ impl DataArea {
         DataArea { file, end: AtomicU64::new(super::DATA) }
     }
 
-    /// Takes a file of `size` bytes.
+    /// Compresses and stores a file of `size` bytes.
     pub fn store(&self, data: &mut impl Read, size: u64) -> Result<Extent, StoreError> {
         let mut extent = Extent::default();
         let mut left = size;
@@ -57,7 +57,7 @@ impl DataArea {
         let mut block = vec![0; most];
         let bound = berth_lz4::get_maximum_output_size(most);
         let mut packed: Vec<u8> = Vec::new();
-        // Beginning and end of what is set aside for a file that does not fit in one piece.
+        // Write position and end of the range reserved for a file that needs more than one write.
         let mut aside: Option<(u64, u64)> = None;
         while left > 0 {
             let block = &mut block[..most.min(usize::try_from(left).unwrap_or(BLOCK))];
@@ -83,7 +83,7 @@ impl DataArea {
             }
             if packed.len() >= PIECE && left > 0 {
                 let (start, end) = aside.unwrap_or_else(|| {
-                    // At worst nothing of the rest can be compressed.
+                    // Reserve for the worst case, in which the rest is incompressible.
                     let length = packed.len() as u64 + left;
                     let start = self.end.fetch_add(length, Ordering::Relaxed);
                     extent.start = start;
@@ -101,7 +101,8 @@ impl DataArea {
                 extent.start
             }
             Some((start, end)) => {
-                // Given back, unless something lies behind it by now: then it is a hole in the disk.
+                // Return the unused part of the reservation. If another file was allocated after
+                // it, that part stays a hole.
                 let (from, to) = (end, start + length);
                 let _ = self.end.compare_exchange(from, to, Ordering::Relaxed, Ordering::Relaxed);
                 start
@@ -111,7 +112,7 @@ impl DataArea {
         Ok(extent)
     }
 
-    /// Behind all data.
+    /// Returns the offset after all data.
     pub fn end(&self) -> u64 {
         self.end.load(Ordering::Relaxed)
     }
@@ -124,7 +125,8 @@ impl DataArea {
         Ok(())
     }
 
-    /// Erases what lies between the extents, given by start and length in any order.
+    /// Erases the data between the `live` extents, which are given as start and length in any
+    /// order.
     pub fn erase_gaps(&self, live: &[(u64, u64)]) -> io::Result<()> {
         let mut live = live.to_vec();
         live.sort_unstable();
@@ -156,21 +158,21 @@ impl DataArea {
         }
     }
 
-    /// It is `length` bytes long and on the disk.
+    /// Sets the file's length and syncs it.
     pub fn seal(&self, length: u64) -> io::Result<()> {
         self.file.set_len(length)?;
         self.file.sync_all()
     }
 }
 
-/// Has the kernel write a part of a file now, so that the sync at its end has little left to do.
+/// Starts writeback of a file range, so that the final sync has little left to do.
 pub fn start_writing(file: &File, at: u64, length: u64) {
     let (Ok(at), Ok(length)) = (i64::try_from(at), i64::try_from(length)) else {
         return;
     };
     let (file, flags) = (file.as_raw_fd(), libc::SYNC_FILE_RANGE_WRITE);
-    // SAFETY: the call takes numbers only, and the descriptor is open as long as `file` is borrowed.
-    // What it answers does not matter: the sync that follows is what counts.
+    // SAFETY: the call takes only integers, and the descriptor stays open while `file` is borrowed.
+    // The result is ignored, because durability comes from the later sync.
     #[expect(unsafe_code, reason = "there is no safe way to say it")]
     unsafe {
         libc::sync_file_range(file, at, length, flags)

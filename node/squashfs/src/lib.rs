@@ -29,20 +29,21 @@ use table::Table;
 
 const MAGIC: u32 = 0x7371_7368;
 const LZ4: u16 = 5;
-/// No fragments; what NFS needs to find files is there; the compressor has options.
+/// Superblock flags: no fragments, exportable over NFS, compressor options present.
 const FLAGS: u16 = 0x10 | 0x80 | 0x400;
-/// A table that is not there, and the fragment of a file that has none.
+/// Offset of an absent table. `NO_INDEX` likewise marks an absent fragment or attribute set.
 const NONE: u64 = u64::MAX;
 const NO_INDEX: u32 = u32::MAX;
-/// Version 1 of lz4's stream format, nothing special.
+/// Compressor options: version 1 of the LZ4 stream format, no flags.
 const LZ4_OPTIONS: [u8; 10] = [8, 0x80, 1, 0, 0, 0, 0, 0, 0, 0];
 const SUPERBLOCK: usize = 96;
-/// Where data begins.
+/// Offset of the data area.
 const DATA: u64 = (SUPERBLOCK + LZ4_OPTIONS.len()) as u64;
-/// Disks are a multiple of this long.
+/// The disk's length is padded to a multiple of this.
 const ALIGNMENT: u64 = 4096;
 
-/// Ends the disk: its tables behind the data, what names no file erased. Syncs it.
+/// Completes the disk: erases data that belongs to no file, appends the tables, writes the
+/// superblock and syncs.
 pub fn finish(area: &DataArea, catalog: Catalog) -> io::Result<()> {
     area.erase_gaps(&catalog.live)?;
     let start = area.end();
@@ -90,7 +91,7 @@ pub fn finish(area: &DataArea, catalog: Catalog) -> io::Result<()> {
     area.seal(end.next_multiple_of(ALIGNMENT))
 }
 
-/// A disk with nothing in it but these directories. Blocks.
+/// Writes a disk that contains only these empty directories. Blocking.
 pub fn write_bare(path: &Path, directories: &[&str]) -> io::Result<()> {
     let mut tree = Tree::default();
     for (ordinal, name) in (0..).zip(directories) {
@@ -101,7 +102,7 @@ pub fn write_bare(path: &Path, directories: &[&str]) -> io::Result<()> {
     finish(&DataArea::new(File::create_new(path)?), catalog)
 }
 
-/// Appends a table with the list of its blocks behind it, and says where that list is.
+/// Appends a table followed by the index of its blocks, and returns the offset of the index.
 fn indexed(content: &[u8], tables: &mut Vec<u8>, start: u64) -> u64 {
     let mut table = Table::default();
     table.write(content);

@@ -1,7 +1,7 @@
 //! A squashfs metadata table: blocks of 8 KiB, each compressed if that makes it smaller. Pure.
 
 const BLOCK: usize = 8192;
-/// In a block's length: it is not compressed.
+/// Flag in a block's length that marks the block as uncompressed.
 const RAW: u16 = 0x8000;
 
 #[derive(Default)]
@@ -14,9 +14,9 @@ pub struct Table {
 /// A position in a table.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TablePosition {
-    /// Where its block begins in the packed table.
+    /// Offset of the block in the compressed table.
     pub block: u32,
-    /// In that block, unpacked.
+    /// Offset within the uncompressed block.
     pub offset: u16,
 }
 
@@ -27,8 +27,8 @@ impl TablePosition {
 }
 
 impl Table {
-    /// Of what is written next. A table is bounded by the names that an image may have, far below
-    /// 4 GiB.
+    /// Returns the position of the next write. The casts are lossless, because the limit on an
+    /// image's names keeps a table far below 4 GiB.
     pub fn place(&self) -> TablePosition {
         TablePosition { block: self.packed.len() as u32, offset: self.open.len() as u16 }
     }
@@ -44,7 +44,7 @@ impl Table {
         }
     }
 
-    /// The packed table, and where each of its blocks begins in it.
+    /// Returns the compressed table and the offset of each of its blocks.
     pub fn finish(mut self) -> (Vec<u8>, Vec<u64>) {
         if !self.open.is_empty() {
             self.close_block();

@@ -1,11 +1,12 @@
-//! Disks as squashfs-tools read them; that kernels do is what container VMs show.
+//! Tests that read the written disks with squashfs-tools. Tests with container VMs cover mounting
+//! by a kernel.
 
 use super::*;
 use berth_tar::{TarKind, entry};
 use std::collections::BTreeMap;
 use std::process::Command;
 
-/// A disk of these files, in this order; of two with one name the second stays.
+/// Writes a disk with these files, in order. If two files have the same name, the later file wins.
 fn disk(path: &Path, files: &[(String, Vec<u8>)]) -> BTreeMap<u64, Extent> {
     let area = DataArea::new(File::create(path).unwrap());
     let (mut tree, mut extents) = (Tree::default(), BTreeMap::new());
@@ -27,7 +28,7 @@ fn cat(disk: &Path, name: &str) -> Vec<u8> {
     output.stdout
 }
 
-/// Bytes that do not get smaller, the same each time.
+/// Returns deterministic, incompressible bytes.
 fn noise(count: usize) -> Vec<u8> {
     let mut state = 7_u64;
     let mut next = || {
@@ -89,7 +90,7 @@ fn layers_may_store_at_once() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("disk");
     let area = DataArea::new(File::create(&path).unwrap());
-    // Small ones between pieces of large ones.
+    // Small files land between the chunks of large files.
     let data: Vec<Vec<u8>> =
         (0..12).map(|n| noise(if n % 2 == 0 { 2_500_000 } else { n })).collect();
     let extents: Vec<Extent> = std::thread::scope(|scope| {

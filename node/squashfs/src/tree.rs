@@ -12,24 +12,25 @@
 use berth_tar::{TarEntry, TarKind};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Names that one image may have.
+/// Maximum number of paths in one image.
 pub const NAMES_MAX: usize = 4 << 20;
-/// Bytes of all these names: each is whole, so that one deep directory has many long ones.
+/// Maximum total bytes of all paths. Paths are stored in full, so one deep directory can produce
+/// many long paths.
 pub const BYTES_MAX: usize = 256 << 20;
-/// Directories of which is remembered that a layer hides what is below them.
+/// Maximum number of directories remembered as already hidden by the current layer.
 const HIDDEN_MAX: usize = 64 << 10;
-/// Symbolic links followed for one name.
+/// Maximum number of symbolic links followed while resolving one path.
 const HOPS_MAX: usize = 40;
-/// Bound of a name in bytes, as the kernel has it.
+/// Maximum path length in bytes, as in the kernel.
 const PATH_MAX: usize = 4095;
 const WHITEOUT: &[u8] = b".wh.";
 const OPAQUE: &[u8] = b".wh..wh..opq";
-/// Marks of an older union file system that mean nothing here.
+/// Prefix of aufs metadata entries, which are ignored.
 const FOREIGN_MARK: &[u8] = b".wh..wh.";
-/// Where aufs keeps the files that have several hard links.
+/// Directory in which aufs stores files that have several hard links.
 const AUFS_LINKS: &[u8] = b".wh..wh.plnk";
 
-/// Why layers are not a file system.
+/// The reason layers cannot be merged into a valid file system.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TreeError {
     #[error("path `{0}` escapes the image root with `..`")]
@@ -50,7 +51,7 @@ pub enum TreeError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct InodeSource {
     pub layer: usize,
-    /// Position of the entry in its layer, counted from 0.
+    /// Zero-based position of the entry in its layer.
     pub ordinal: u64,
 }
 
@@ -62,23 +63,25 @@ pub struct Inode {
 
 #[derive(Clone, Copy, Debug)]
 struct Name {
-    /// The layer that last said this name.
+    /// The last layer that listed this path.
     layer: usize,
     inode: usize,
 }
 
-/// Names are parts joined by slashes, without one at either end; the root is empty.
+/// A merged file tree. Paths have no leading or trailing slash, and the root's path is empty.
 #[derive(Debug)]
 pub struct Tree {
     names: BTreeMap<Vec<u8>, Name>,
-    /// Of all names.
+    /// Total length of all paths.
     bytes: usize,
     inodes: Vec<Inode>,
-    /// Directories below which the layer that is being laid hides what is of others: once is enough.
+    /// The current layer, and the directories whose lower-layer contents it has already hidden.
+    /// Avoids repeating that work.
     hidden: (usize, BTreeSet<Vec<u8>>),
-    /// Entries that were laid, and bytes of their words: an image may have one layer many times.
+    /// Number of entries applied so far, and total bytes of their strings. Bounded because an image
+    /// may list one layer many times.
     laid: (usize, usize),
-    /// Inodes of the files in [`AUFS_LINKS`]: they have no name until a hard link gives them one.
+    /// Inodes of the files in [`AUFS_LINKS`]. They have no path until a hard link refers to them.
     aufs_links: BTreeMap<Vec<u8>, usize>,
 }
 
@@ -93,7 +96,8 @@ impl Default for Tree {
 }
 
 impl Tree {
-    /// Lays the next entry of a layer; layers come lowest first, entries in their order.
+    /// Applies the next entry of a layer. Layers must be applied lowest first, and entries in
+    /// archive order.
     pub fn lay(&mut self, entry: TarEntry, source: InodeSource) -> Result<(), TreeError> {
         self.laid = (self.laid.0 + 1, self.laid.1 + entry.words());
         if self.laid.0 > NAMES_MAX || self.laid.1 > BYTES_MAX {
@@ -101,7 +105,7 @@ impl Tree {
         }
         let parts = parts(&entry.path)?;
         let Some((last, parents)) = parts.split_last() else {
-            // Docker skips anything else that claims to be the root.
+            // Like Docker, skip a root entry that is not a directory.
             if entry.kind == TarKind::Directory {
                 self.insert(Vec::new(), entry, source);
             }
@@ -146,7 +150,7 @@ impl Tree {
                 }
                 self.put(path, Name { layer: source.layer, inode });
             }
-            // No kernel makes a longer one, nor reads it.
+            // The kernel can neither create nor read a longer symlink target.
             TarKind::Symlink(target) if target.len() > PATH_MAX => {
                 return Err(TreeError::TooLong(show(target)));
             }
@@ -162,12 +166,13 @@ impl Tree {
         Ok(())
     }
 
-    /// Every name with the number of its inode, parents before children; the root's is empty.
+    /// Iterates over every path and its inode index, parents before children. The root's path is
+    /// empty.
     pub fn names(&self) -> impl DoubleEndedIterator<Item = (&[u8], usize)> {
         self.names.iter().map(|(path, name)| (path.as_slice(), name.inode))
     }
 
-    /// Also those that have no name any more.
+    /// Returns all inodes, including inodes that no path refers to.
     pub fn inodes(&self) -> &[Inode] {
         &self.inodes
     }
@@ -176,7 +181,8 @@ impl Tree {
         self.names.get(path).map(|name| name.inode)
     }
 
-    /// A directory over a directory changes its attributes and keeps what is in it.
+    /// Applies a directory entry. Over an existing directory, it replaces the attributes and keeps
+    /// the contents.
     fn lay_directory(&mut self, path: Vec<u8>, entry: TarEntry, source: InodeSource) {
         if !self.is_directory(&path) {
             self.take(&path);
@@ -218,8 +224,8 @@ impl Tree {
         Ok(name.inode)
     }
 
-    /// The path of a directory with its symbolic links followed; it need not be there. `None` if
-    /// they go in circles. Ends early with a path that is too long.
+    /// Resolves the symbolic links in a directory path, which need not exist. Returns `None` on a
+    /// symlink loop. Stops early if the path becomes too long.
     fn resolve(&self, parts: &[&[u8]]) -> Option<Vec<u8>> {
         let mut pending: Vec<Vec<u8>> = parts.iter().rev().map(|part| part.to_vec()).collect();
         let mut path = Vec::new();
@@ -251,8 +257,8 @@ impl Tree {
         Some(path)
     }
 
-    /// Directories that no layer lists are made as any unpacker makes them. One replaces a file of a lower
-    /// layer, as in an overlay. Fails where a file of its own layer has its name.
+    /// Creates the implied directories of `path` that no layer lists. As in overlayfs, a directory
+    /// replaces a file of a lower layer. Fails if a file of the same layer has that path.
     pub(crate) fn make_directories(
         &mut self,
         path: &[u8],
@@ -274,7 +280,7 @@ impl Tree {
         Ok(())
     }
 
-    /// Takes a name away with all that is below it, whichever layer it is of.
+    /// Removes a path and everything below it, from all layers.
     fn remove(&mut self, path: &[u8]) {
         self.take(path);
         let below: Vec<Vec<u8>> = self.below(path).map(|(path, _)| path.clone()).collect();
@@ -283,7 +289,8 @@ impl Tree {
         }
     }
 
-    /// Takes away what layers below `layer` hold under a name.
+    /// Applies a whiteout: removes the entries at and below `path` that come from layers below
+    /// `layer`.
     fn hide(&mut self, path: &[u8], layer: usize) {
         self.hide_below(path, layer);
         let needed = self.below(path).next().is_some();
@@ -300,7 +307,7 @@ impl Tree {
         if self.hidden.0 != layer || self.hidden.1.len() >= HIDDEN_MAX {
             self.hidden = (layer, BTreeSet::new());
         }
-        // Where nothing is there is nothing to remember either.
+        // An empty directory need not be remembered.
         let empty = self.below(path).next().is_none();
         if empty || !self.hidden.1.insert(path.to_vec()) {
             return;
@@ -310,7 +317,7 @@ impl Tree {
             .filter(|(_, name)| name.layer < layer)
             .map(|(path, _)| path.clone())
             .collect();
-        // Deepest first, so that a directory goes only if nothing of this layer is left in it.
+        // Deepest first, so that a directory is removed only if it contains no entry of this layer.
         for path in lower.into_iter().rev() {
             if self.below(&path).next().is_none() {
                 self.take(&path);
@@ -339,15 +346,15 @@ impl Tree {
     }
 }
 
-/// The parts of a name below the image's root; `.` and double slashes are left out, and `..` with what it
-/// takes back.
+/// Splits a path into components relative to the image root, dropping `.` and empty components and
+/// resolving `..`.
 fn parts(path: &[u8]) -> Result<Vec<&[u8]>, TreeError> {
     let mut parts: Vec<&[u8]> = Vec::new();
     for part in path.split(|byte| *byte == b'/') {
         match part {
             b"" | b"." => {}
             b".." => {
-                // Above the root is the root, for who began there.
+                // In an absolute path, `..` at the root stays at the root.
                 if parts.pop().is_none() && !path.starts_with(b"/") {
                     return Err(TreeError::Climbs(show(path)));
                 }

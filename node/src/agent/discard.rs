@@ -1,8 +1,9 @@
 //! Deletes a container VM's files from its datastore. Blocks on the datastore.
 //!
 //! Guarantees:
-//! - The directory is renamed before its contents are deleted, so no reader sees a partial one.
-//! - Deletion is idempotent. One that a crash interrupted is finished at the next start.
+//! - The directory is renamed before its contents are deleted, so no reader sees a partial
+//!   directory.
+//! - Deletion is idempotent. A deletion that a crash interrupted is finished at the next start.
 //! - The output is kept briefly, because a client may attach to a run only after it has ended and
 //!   been removed.
 
@@ -18,10 +19,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long output stays.
+/// How long the output of a removed container is kept.
 const OUTPUT_RETENTION: Duration = Duration::from_secs(20);
 
-/// Answers where its output still is, if there was anything.
+/// Moves the container's directory to the trash and deletes everything but its output. Returns the
+/// new path, or `None` if there was no directory.
 pub fn discard(datastore: &Datastore, container: ContainerId) -> io::Result<Option<PathBuf>> {
     let grave = datastore.throw_away(&datastore.container(container))?;
     grave.as_deref().map_or(Ok(()), remove_all_but_output)?;
@@ -40,8 +42,8 @@ fn remove_all_but_output(grave: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Finishes what crashes cut short. Others may be at it too on a shared datastore, which does no
-/// harm.
+/// Completes deletions that a crash interrupted. Other hosts may safely do so concurrently on a
+/// shared datastore.
 pub fn sweep(datastore: &Datastore) -> io::Result<usize> {
     let mut swept = 0;
     for entry in fs::read_dir(datastore.trash())? {
@@ -115,7 +117,7 @@ impl Agent {
         self.settle(context);
     }
 
-    /// Lets go of what was kept for latecomers.
+    /// Deletes the output that was kept for late clients.
     fn move_to_trash(
         &mut self,
         container: ContainerId,
@@ -129,7 +131,7 @@ impl Agent {
         }
         let burying = tokio::task::spawn_blocking(move || fs::remove_dir_all(grave));
         context.spawn(burying.into_actor(self).map(move |buried, _, _| match buried {
-            // Another node may have swept it.
+            // Another node may have swept the directory already.
             Ok(Err(error)) if error.kind() != io::ErrorKind::NotFound => {
                 let container = container.short();
                 tracing::warn!(container, %error,

@@ -32,7 +32,7 @@ use tokio::sync::{Notify, watch};
 
 /// How long an idle inspection VM waits for the next guest operation.
 const IDLE: Duration = Duration::from_secs(1);
-/// The limit on concurrent inspections per host. Their memory is not reserved.
+/// Maximum concurrent inspections per host. Their memory is not reserved.
 const INSPECTIONS_MAX: usize = 8;
 /// The memory that guest operations may use in an inspection VM.
 const MEMORY: Bytes = Bytes::mib(64);
@@ -56,7 +56,7 @@ pub struct InspectionGuard {
 
 /// The reason an inspection was refused.
 pub enum InspectionError {
-    /// Another can be booted once this machine is switched off.
+    /// A new inspection can start once this VM has powered off.
     Closing(Box<VmHandle>),
     Refused(String),
 }
@@ -84,7 +84,7 @@ impl Drop for InspectionState {
 #[derive(Clone)]
 pub(super) struct InspectionVm {
     machine: VmHandle,
-    /// `None` once nobody may enter any more.
+    /// Number of users, or `None` once the inspection accepts no new users.
     inside: Arc<watch::Sender<Option<usize>>>,
 }
 
@@ -111,7 +111,7 @@ impl InspectionVm {
         InspectionError::Closing(Box::new(self.machine.clone()))
     }
 
-    /// Lets nobody in any more, if nobody is in; answers whether it is shut.
+    /// Stops accepting users if there are none. Returns whether the inspection is closed.
     fn shut(&self) -> bool {
         self.inside.send_if_modified(|inside| {
             let empty = *inside == Some(0);
@@ -127,11 +127,11 @@ impl InspectionVm {
         *self.machine.phase().borrow() == VmPhase::Ended
     }
 
-    /// Waits for those who are in, and for the power to be off.
+    /// Waits for the current users to finish and for the VM to power off.
     pub async fn close(self) {
         let mut inside = self.inside.subscribe();
         while !self.shut() {
-            // Its own sender is alive, so there is always an answer.
+            // Cannot fail, because `self` owns the sender.
             let _ = inside.wait_for(|inside| !matches!(inside, Some(1..))).await;
         }
         self.end().await;
@@ -139,11 +139,11 @@ impl InspectionVm {
 
     async fn end(self) {
         self.machine.stop(StopOrder { signal: SIGKILL, grace_seconds: Some(0) });
-        // An error means that its actor has stopped already.
+        // An error means that the VM's actor has already stopped.
         let _ = self.machine.phase().wait_for(|phase| *phase == VmPhase::Ended).await;
     }
 
-    /// Until nobody has been in for a while, and nobody can enter any more.
+    /// Waits until the inspection has been unused for [`IDLE_TIMEOUT`], and closes it to new users.
     async fn idle(&self) {
         let mut inside = self.inside.subscribe();
         loop {
@@ -158,7 +158,7 @@ impl InspectionVm {
 }
 
 impl Agent {
-    /// Ends what an earlier node had opened: those who were in left with that node.
+    /// Stops an inspection VM of a previous node process. The VM's users ended with that process.
     pub(super) fn end_orphaned_inspection(&self, settings: VmSettings) {
         let (facts, mut unheard) = tokio::sync::mpsc::channel(16);
         let (hypervisor, networks) = (self.around.hypervisor.clone(), self.around.networks.clone());
@@ -187,7 +187,7 @@ impl Agent {
             return Err("the container is running or being removed; try again".to_owned().into());
         }
         let open = || self.visits.values().filter(|open| !open.is_over());
-        // The one with the fewest in it is over first.
+        // The inspection with the fewest users is expected to end first.
         let next = open().min_by_key(|open| *open.inside.borrow());
         if let Some(next) = next.filter(|_| open().count() >= INSPECTIONS_MAX) {
             return Err(next.closing());
@@ -228,9 +228,9 @@ impl Agent {
             let close = async {
                 tokio::select! {
                     () = open.idle() => open.clone().end().await,
-                    // By another host.
+                    // Another host wants to run the container.
                     () = wanted.notified() => open.clone().close().await,
-                    // It ended by itself, or by order.
+                    // The VM exited by itself or was stopped.
                     _ = phase.wait_for(|phase| *phase == VmPhase::Ended) => {}
                 }
             };
@@ -241,7 +241,7 @@ impl Agent {
             }
         };
         context.spawn(over.into_actor(self).map(move |(), actor, _| {
-            // Another may have been opened since.
+            // A newer inspection may have replaced this entry.
             let known = actor.visits.get(&container);
             if known.is_some_and(|known| Arc::ptr_eq(&known.inside, &opened)) {
                 actor.visits.remove(&container);
@@ -251,8 +251,8 @@ impl Agent {
     }
 }
 
-/// Refreshes the marker that shows other hosts an inspection is in progress. Notifies `wanted` when
-/// one of them needs to run the container.
+/// Refreshes the marker that shows other hosts that an inspection is in progress. Notifies `wanted`
+/// when another host needs to run the container.
 async fn refresh_presence(home: &Path, wanted: &Notify) {
     let begun = home.to_owned();
     let mut presence = tokio::task::spawn_blocking(move || InspectionMarker::begin(&begun)).await;
@@ -266,12 +266,13 @@ async fn refresh_presence(home: &Path, wanted: &Notify) {
         });
         tokio::time::sleep(vm::REFRESH_INTERVAL).await;
     }
-    // Such work does not panic; if it did, the machine would still end by itself.
+    // Reached only if a blocking task panicked. The VM would still stop after its idle timeout.
     std::future::pending().await
 }
 
-/// The disks of a container VM in a machine of the usual size, so that a spare one serves; another would have
-/// to boot. The network stays as it is: what lies on the disks gets no further than when the container runs.
+/// Returns an order for a default-sized VM with the container's disks, so that a spare can be used
+/// instead of a cold boot. The network settings are kept, so data on the disks can reach no further
+/// than when the container runs.
 fn bare(order: RunOrder) -> RunOrder {
     let usual = EndpointDefaults::default();
     let spec = ContainerSpec {
@@ -335,7 +336,7 @@ mod tests {
         assert!(matches!(visit(&node).await, Err(InspectionError::Refused(_))));
     }
 
-    /// As above, with the inspection on one host and the start on another.
+    /// The inspection runs on one host and the start on another.
     #[actix_rt::test]
     async fn a_start_on_another_host_has_the_visit_end_once_nobody_is_in() {
         let (here, there) = Machine::two();
@@ -367,7 +368,7 @@ mod tests {
         assert_eq!(spec.network, network);
     }
 
-    /// Of which a node has spares.
+    /// The node keeps spares of the default kind.
     #[actix_rt::test]
     async fn whatever_a_container_has_a_visit_takes_a_machine_of_the_usual_kind() {
         let machine = Machine::new();

@@ -10,26 +10,28 @@ use actix::{Handler, Message};
 use berth_model::{ContainerId, Epoch};
 use std::path::PathBuf;
 
-/// Ended runs that are remembered for streams after the assignment has forgotten them.
+/// Maximum number of ended runs that stay locatable for streams after they have left the
+/// assignment.
 const REMEMBERED_MAX: usize = 4096;
 
-/// Where is this container VM?
+/// Requests the location of a container VM's latest run.
 #[derive(Message)]
 #[rtype(result = "Option<Located>")]
 pub struct Locate(pub ContainerId);
 
-/// Its latest run on this host.
+/// A container VM's latest run on this host.
 #[derive(Clone)]
 pub struct Located {
     pub epoch: Epoch,
-    /// Of the container VM on its datastore.
+    /// The container VM's directory on its datastore.
     pub directory: PathBuf,
-    /// Gone once the run is over; of one that moved it says where to.
+    /// `None` once the run has ended. For a run that migrated away, the handle reports the new
+    /// host.
     pub run: Option<VmHandle>,
 }
 
 impl Located {
-    /// Of the run's output.
+    /// Returns the readers of the run's output.
     pub fn readers(&self) -> Readers {
         self.run.as_ref().map_or_else(Readers::of_ended_run, |run| run.readers().clone())
     }
@@ -41,7 +43,7 @@ impl Handler<Posted<Locate>> for Agent {
     fn handle(&mut self, posted: Posted<Locate>, _: &mut Self::Context) -> Self::Result {
         let container = posted.take().0;
         if matches!(self.local.get(&container), Some(LocalVm::Discarding)) {
-            // What is left of it is being moved.
+            // The container's files are being moved to the trash.
             return None;
         }
         let (epoch, directory) = self.places.get(&container)?.clone();
@@ -54,7 +56,8 @@ impl Handler<Posted<Locate>> for Agent {
 }
 
 impl Agent {
-    /// Streams may still ask for its output for a while.
+    /// Drops a container's local state. Its location is kept for a while, because streams may still
+    /// request its output.
     pub(super) fn forget(&mut self, container: ContainerId) {
         self.local.remove(&container);
         self.ends.remove(&container);

@@ -20,7 +20,7 @@ use berth_model::migration::MigrationNumber;
 use berth_model::{ContainerId, Fact};
 
 impl Agent {
-    /// Whether there was anything to do.
+    /// Executes the pending migration steps, and returns whether there were any.
     pub(super) fn settle_migrations(&mut self, context: &mut Context<Self>) -> bool {
         let Some(assignment) = self.assignment.clone() else { return false };
         let steps = diff(&self.local, &self.migrations, Some(&assignment));
@@ -59,7 +59,7 @@ impl Agent {
         !steps.is_empty()
     }
 
-    /// What a run is to hear of its order.
+    /// Returns the migration directive for a run, if its order is to send or receive.
     pub(super) fn migration(&self, order: &VmOrder) -> Option<MigrationDirective> {
         let side = if is_received(order) { MigrationSide::Target } else { MigrationSide::Source };
         let (Want::Send { run, order } | Want::Receive { run, order }) = &order.want else {
@@ -70,7 +70,7 @@ impl Agent {
         Some(MigrationDirective { part, passages: self.around.passages.clone(), twins })
     }
 
-    /// An outcome is being told.
+    /// Records the outcome of a migration as it is reported.
     pub(super) fn migrated(
         &mut self,
         container: ContainerId,
@@ -78,7 +78,7 @@ impl Agent {
         fact: &Fact,
         context: &mut Context<Self>,
     ) {
-        // A run that is adopted tells of its last one, however long ago that was.
+        // An adopted run reports its last migration, however old, so ignore outdated outcomes.
         if self.migrations.get(&container).is_none_or(|known| known.number <= number) {
             let stage = LocalMigrationStage::Settled { told: true };
             self.migrations.insert(container, LocalMigration { number, stage });
@@ -90,7 +90,7 @@ impl Agent {
         else {
             return;
         };
-        // An error means that its actor has stopped already.
+        // An error means that the run's actor has already stopped.
         let cleaned = async move { phase.wait_for(|phase| *phase == VmPhase::Ended).await.is_ok() };
         context.spawn(cleaned.into_actor(self).map(move |_, actor, context| {
             actor.left(container);
@@ -136,7 +136,8 @@ impl Agent {
         context: &mut Context<Self>,
     ) {
         let home = self.around.datastores.borrow().get(&order.datastore).cloned();
-        // A target that got disks may have run on them, and only its note beside them says so.
+        // A target that received disk copies may have run on them, and only its record next to
+        // those disks shows that.
         let is_sure_to_stay =
             is_received(order) && migration_of(order).is_some_and(|one| one.copies.is_empty());
         let settle = async move {
@@ -145,7 +146,7 @@ impl Agent {
                     let directory = home.container(container);
                     migration::settle_without_run(directory, container, number, reason).await
                 }
-                // Only this host could decide otherwise.
+                // Only this host, the target, could have decided that the VM moved.
                 None if is_sure_to_stay => Ok(Fact::VmStayed { container, number, reason }),
                 None => Err(std::io::Error::other("the container VM's datastore is unreachable")),
             };

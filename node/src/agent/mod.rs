@@ -67,9 +67,10 @@ use tokio::sync::{mpsc, watch};
 pub use crate::compat::in_agent::*;
 
 const MAILBOX: usize = 1024;
-/// Facts on their way from the VMs; a VM that finds it full waits, and nothing is lost.
+/// Capacity of the channel for facts from the VMs. A VM waits when the channel is full, so no fact
+/// is lost.
 const FACTS: usize = 1024;
-/// What failed is tried again, and what was not taken is sent again, at each beat.
+/// Interval at which failed operations are retried and unsent facts are resent.
 const TICK: Duration = Duration::from_secs(1);
 
 /// The parts of the node that the agent depends on.
@@ -87,39 +88,40 @@ pub struct Agent {
     around: AgentContext,
     session: Option<Mailbox<Report>>,
     facts: VmFacts,
-    /// Of this session; none before its first.
+    /// The current session's assignment. `None` until the first one arrives.
     assignment: Option<Arc<Assignment>>,
     local: BTreeMap<ContainerId, LocalVm>,
     runs: BTreeMap<ContainerId, VmHandle>,
-    /// How each ended run ended, as it was told.
+    /// The reported exit fact of each ended run.
     ends: BTreeMap<ContainerId, Fact>,
     migrations: BTreeMap<ContainerId, LocalMigration>,
-    /// Of those that are settled, as it was told.
+    /// The reported outcome of each settled migration.
     outcomes: BTreeMap<ContainerId, Fact>,
-    /// Runs that are other hosts', for as long as their places are remembered.
+    /// Runs that migrated to other hosts. Each is kept as long as its entry in `locations`.
     departed: BTreeMap<ContainerId, VmHandle>,
     places: BTreeMap<ContainerId, (Epoch, PathBuf)>,
     forgotten: VecDeque<ContainerId>,
     /// The VMs that serve guest operations for stopped container VMs.
     visits: BTreeMap<ContainerId, inspection::InspectionVm>,
-    /// Discards that failed, to be tried again.
+    /// Failed discards, to be retried.
     undiscarded: BTreeMap<ContainerId, DatastoreId>,
     unsent: Vec<Fact>,
-    /// How many lost runs hold `unsent` back.
+    /// Number of recently lost runs that delay the sending of `unsent`.
     holds: usize,
-    /// The cell is to be told of all that runs here.
+    /// Whether the cell is waiting for a report of all runs on this host.
     roll_called: bool,
-    /// Rises whenever [`Locate`] may answer otherwise.
+    /// Incremented whenever the result of [`Locate`] may have changed.
     changes: watch::Sender<u64>,
 }
 
 impl Agent {
-    /// Starts on the current arbiter and adopts `left`, the runs that an earlier node process left.
+    /// Starts the agent on the current arbiter, and adopts the `existing` runs of a previous node
+    /// process.
     pub fn start(
         around: AgentContext,
         mut left: Vec<VmSettings>,
     ) -> (Addr<Agent>, watch::Receiver<u64>) {
-        // The newest epoch of a container is adopted last, and is its run.
+        // Adopt a container's newest epoch last, so that it becomes the current run.
         left.sort_by_key(|settings| (settings.container, settings.epoch));
         let (changes, changed) = watch::channel(0);
         let agent = Agent::create(|context| {
@@ -179,7 +181,7 @@ impl Agent {
         self.changes.send_modify(|count| *count += 1);
     }
 
-    /// Until nothing is left to do now. What is found out elsewhere comes back and settles again.
+    /// Executes diff steps until none remain. Background work calls this again when it completes.
     fn settle(&mut self, context: &mut Context<Self>) {
         loop {
             if self.settle_migrations(context) {
@@ -218,7 +220,7 @@ impl Agent {
                     container,
                     if frozen { StopSent::Frozen } else { StopSent::NotAsked },
                 );
-                // `NotAsked` by itself says nothing.
+                // `NotAsked` sends nothing to the VM, so unfreeze it explicitly.
                 if let Some(handle) = self.runs.get(&container).filter(|_| !frozen) {
                     handle.freeze(false);
                 }
@@ -241,8 +243,8 @@ impl Agent {
         }
     }
 
-    /// It may have been given other limits, other networks or larger volumes since it was started, or while it
-    /// was looked for.
+    /// Applies the current order to a run. Its limits, networks or volume sizes may have changed
+    /// since it started, or during the check for a prior run.
     fn limit(&self, container: &ContainerId, handle: &VmHandle) {
         let assignment = self.assignment.as_ref();
         let Some(order) = assignment.and_then(|all| all.vms.get(container)) else { return };
@@ -260,12 +262,12 @@ impl Agent {
                 if let Some(attachments) = run.spec.network.attachments() {
                     handle.attach(attachments);
                 }
-                // Of a datastore that is out of reach the next assignment tells again.
+                // If a datastore is unreachable, the next assignment retries the resize.
                 if let Ok(disks) = volumes::disks(&self.around.datastores.borrow(), &run.spec) {
                     handle.grow(disks);
                 }
             }
-            // No disk grows under a machine that is sent.
+            // Never grow the disks of a VM that is migrating away.
             Want::Send { .. } | Want::Stop { .. } | Want::Discard => {}
         }
     }
@@ -274,7 +276,7 @@ impl Agent {
         if let Some(LocalVm::Run { ending, .. }) = self.local.get_mut(&container) {
             *ending = said;
         }
-        // A run that is still looked for hears of it when it is found.
+        // A run whose prior-run check is still pending gets the order when the check completes.
         if let Some(handle) = self.runs.get(&container) {
             end(handle, said);
         }
@@ -298,7 +300,7 @@ impl Agent {
         let (networks, metrics) = (self.around.networks.clone(), self.around.vm_metrics.clone());
         let handle = match look {
             PriorRun::Fresh(_) if ending == StopSent::Killed => {
-                // Nobody wants it any more, and it never was.
+                // The run was killed before it ever started.
                 self.local.remove(&container);
                 return self.settle(context);
             }
@@ -323,8 +325,8 @@ impl Agent {
     }
 }
 
-/// Holds a run that is coming to its end until nothing of it is left: its actor stops with its last
-/// handle.
+/// Keeps the handle of a stopping run until the run has ended, because its actor stops when the
+/// last handle is dropped.
 fn hold_until_ended(handle: VmHandle) {
     actix_rt::spawn(async move {
         // An error means that the actor has stopped already.
@@ -358,7 +360,7 @@ impl Handler<Posted<AgentOrders>> for Agent {
             AgentOrders::AnswerRoll => {
                 self.assignment = None;
                 self.roll_called = true;
-                // The cell has forgotten what it ordered.
+                // The restored cell has lost its earlier orders.
                 self.runs.values().for_each(|run| run.migrate(None));
                 self.runs.values().for_each(|run| run.is_ours(false));
                 self.answer_roll_call();

@@ -24,15 +24,16 @@ pub struct RunQuery {
 
 /// The state in which the run was found.
 pub enum PriorRun {
-    /// Nothing: it never was.
+    /// The run left no files, so it was never started.
     Fresh(Box<VmSettings>),
-    /// Something, or its end: it is not started again.
+    /// The run left output or an exit record, so it must not be started again.
     Traces(Box<VmSettings>),
-    /// It cannot be started here, and why.
+    /// The run cannot be started on this host, for the given reason.
     Impossible(String),
 }
 
-/// Looks off the actors' threads; `run_directory` is that of the host.
+/// Checks for a prior run on a blocking thread. `run_directory` is the host's top-level run
+/// directory.
 pub async fn check_prior_run(
     reached: &Reached,
     run_directory: &Path,
@@ -58,7 +59,7 @@ pub async fn check_prior_run(
     }
 }
 
-/// Where all of it lies on this host, or why it cannot run here.
+/// Resolves the run's paths on this host, or returns the reason why it cannot run here.
 pub fn settings_of(
     reached: &Reached,
     run_directory: &Path,
@@ -84,10 +85,10 @@ pub fn settings_of(
     })
 }
 
-/// Its end, or output, which begins before its process does.
+/// Whether the run has an exit record or a log. The log is created before the process starts.
 fn has_traces(directory: &Path, epoch: Epoch) -> io::Result<bool> {
     std::fs::create_dir_all(directory)?;
-    // What is not there is no trace; what cannot be looked at is no proof of that.
+    // Propagate I/O errors: a file that cannot be checked is not proven absent.
     Ok(crate::output::exit_path(directory, epoch).try_exists()?
         || output::log_path(directory, epoch).try_exists()?)
 }

@@ -10,10 +10,10 @@ use berth_model::{ContainerId, Epoch, Exit, Fact};
 use berth_node_base::clock;
 use std::time::Duration;
 
-/// Docker's code for a container that could not be started.
+/// Docker's exit code for a container that could not be started.
 const NOT_STARTED: i32 = 128;
-/// Runs that were lost with the host are found one by one. They go into one report, so that the cell can restart
-/// them in the order of priorities and dependencies.
+/// Delay that batches the reports of runs lost with the host, which are discovered one at a time.
+/// With a single report, the cell can restart them in priority and dependency order.
 const COLLECT_LOSSES: Duration = Duration::from_millis(500);
 
 /// Sets the recipient of facts. Facts are queued until then.
@@ -89,7 +89,8 @@ impl Agent {
         }
     }
 
-    /// A full mailbox leaves them for the next beat.
+    /// Sends the queued facts. If the session's mailbox is full, they stay queued until the next
+    /// tick.
     pub(super) fn send(&mut self) {
         let Some(session) = self.session.as_ref().filter(|_| self.holds == 0) else {
             return;
@@ -99,7 +100,8 @@ impl Agent {
         }
     }
 
-    /// The next leader may not know what the last one was told.
+    /// Marks all facts as unreported, because a new leader may not have the reports sent to the
+    /// previous leader.
     pub(super) fn resend_facts(&mut self) {
         for local in self.local.values_mut() {
             match local {

@@ -12,7 +12,8 @@ use crate::vm::{VmHandle, VmPhase};
 use berth_model::{DatastoreId, Fact, FoundVm};
 
 impl Agent {
-    /// If the roll is called: all of it at once, or nothing yet.
+    /// If a roll call is pending, queues the complete answer. Queues nothing until every run can be
+    /// reported.
     pub(super) fn answer_roll_call(&mut self) {
         if !self.roll_called {
             return;

@@ -5,7 +5,7 @@ use crate::mailbox::Posted;
 use crate::vm::VmHandle;
 use actix::{Handler, Message};
 
-/// All that have not ended.
+/// Requests the handles of all runs that have not ended.
 #[derive(Message)]
 #[rtype(result = "Vec<VmHandle>")]
 pub struct ListRuns;

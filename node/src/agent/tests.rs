@@ -1,4 +1,5 @@
-//! The agent with the simulated hypervisor: orders in, facts out.
+//! Tests that send orders to the agent, running on the simulated hypervisor, and check the reported
+//! facts.
 
 use super::*;
 use crate::output;
@@ -9,7 +10,8 @@ use berth_model::container::StopOrder;
 use berth_model::stream::OutputFrom;
 use berth_node_base::testing::DEADLINE;
 
-/// `started 1`, `exited 1 7`, `failed 1 128`, `discarded 1`: first byte of the id, and the code.
+/// Formats a fact as `started 1`, `exited 1 7`, `failed 1 128` or `discarded 1`: the first byte of
+/// the container id, then the exit code.
 fn show(fact: &Fact) -> String {
     match fact {
         Fact::VmStarted { container, .. } => format!("started {}", container.as_bytes()[0]),
@@ -113,7 +115,7 @@ async fn a_discarded_container_is_ended_and_its_directory_is_gone() {
     node.obey(false, &[(container(1), 1, Want::Discard)]).await;
     check(&mut node, &["exited 1 137", "discarded 1"]).await;
     assert!(!machine.datastore.container(container(1)).exists());
-    // The next leader may not have heard.
+    // A new leader may not have received the report.
     node.obey(true, &[(container(1), 1, Want::Discard)]).await;
     check(&mut node, &["discarded 1"]).await;
 }
@@ -194,7 +196,8 @@ async fn without_a_session_nothing_is_started() {
     check(&mut node, &["started 1"]).await;
     node.obey(false, &[(container(1), 2, run.clone())]).await;
     node.lose_session().await;
-    // The old epoch was killed on a leader's word; the new one waits for the next.
+    // The old epoch was killed on the last leader's order. The new epoch waits for the next
+    // session.
     check(&mut node, &["exited 1 137"]).await;
     let located = node.locator().ask(Locate(container(1))).await.flatten().unwrap();
     assert!(located.run.is_none() && node.no_fact());

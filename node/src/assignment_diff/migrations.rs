@@ -23,29 +23,30 @@ pub struct LocalMigration {
     pub stage: LocalMigrationStage,
 }
 
-/// The progress of that migration on this host.
+/// The progress of a migration on this host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LocalMigrationStage {
-    /// Its outcome is on its way.
+    /// The outcome is not known yet.
     Open,
-    /// `told`: to this session, or it waits to be.
+    /// The outcome is known. `told` is true if it was reported to this session or is queued.
     Settled { told: bool },
 }
 
 /// An action for a container VM's assigned migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MigrationDiffStep {
-    /// Wait for its run.
+    /// Prepare to receive the run.
     Receive,
-    /// Give it up unless it is decided, and tell which: no run here will.
+    /// Abort the migration unless it is already decided, and report the outcome. Used when no local
+    /// run will report it.
     Settle,
     Report,
-    /// There is none any more.
+    /// Drop the state of a migration that is not in the assignment.
     Forget,
 }
 
 impl MigrationDiffStep {
-    /// As [`super::MigrationDiffStep::name`].
+    /// Returns the label for logs and metrics, like [`super::DiffStep::name`].
     pub const fn name(self) -> Option<&'static str> {
         match self {
             MigrationDiffStep::Receive => Some("receive"),
@@ -56,7 +57,7 @@ impl MigrationDiffStep {
     }
 }
 
-/// As [`super::diff`].
+/// Returns the migration steps for `assignment`, like [`super::diff`].
 pub fn diff(
     local: &BTreeMap<ContainerId, LocalVm>,
     known: &BTreeMap<ContainerId, LocalMigration>,
@@ -95,7 +96,7 @@ fn follow(
     }
     let is_past = |epoch: &Epoch| *epoch < order.epoch;
     let is_free = match local {
-        // It tells itself, or is gone in a moment.
+        // The run reports the outcome itself, or is about to end.
         Some(LocalVm::Run { epoch, .. }) if *epoch <= order.epoch => return None,
         Some(LocalVm::Discarding) => return None,
         Some(LocalVm::Run { .. }) => false,

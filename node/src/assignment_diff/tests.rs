@@ -1,4 +1,4 @@
-//! The difference against a small world of runs, driven by arbitrary events.
+//! Tests of the assignment diff against a simulated host, driven by random events.
 
 use super::*;
 use berth_model::container::{ContainerSpec, NetworkMode};
@@ -65,7 +65,7 @@ fn stop_order(grace: u32) -> StopOrder {
     StopOrder { signal: 15, grace_seconds: Some(grace) }
 }
 
-/// What the scheduler may want of one container, without the bulk of the order.
+/// The scheduler's desired state for one container, without the details of the order.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Wish {
     Nothing,
@@ -79,7 +79,7 @@ enum Wish {
 #[derive(Clone, Copy, Debug)]
 enum Event {
     Wish(u8, Wish),
-    /// The process in the container ends by itself.
+    /// The container's process exits by itself.
     Ends(u8),
     Settle,
     NodeRestarts,
@@ -87,7 +87,7 @@ enum Event {
     SessionOpens,
 }
 
-/// The datastore and the hypervisors: what stays when the node goes.
+/// The state that survives a node restart: the datastore and the hypervisors.
 #[derive(Default)]
 struct World {
     alive: BTreeMap<ContainerId, Epoch>,
@@ -215,7 +215,7 @@ impl Host {
         *ending = said;
     }
 
-    /// What was asked to end does, in the end.
+    /// Ends every run that was ordered to stop.
     fn let_the_asked_end(&mut self) {
         let asked = |(id, state): (&ContainerId, &LocalVm)| match state {
             LocalVm::Run {
@@ -318,7 +318,7 @@ proptest! {
             host.event(event);
         }
         host.in_session = true;
-        // What is to be stopped may have to be found or started first.
+        // A run may have to be adopted or started before it can be stopped.
         host.settle();
         host.settle();
         let taken: Vec<_> = host.steps().iter().filter_map(DiffStep::name).collect();

@@ -7,19 +7,19 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::AsFd as _;
 use std::path::Path;
 
-/// So many are told, the least first.
+/// Maximum number of addresses reported. The lowest addresses are kept.
 const ADDRESSES_MAX: usize = 256;
 
-/// All that others could reach: neither loopback's nor link-local ones. `publishing` is the file of
-/// another network namespace whose addresses are the host's as well. What the kernel does not say
-/// is missing.
+/// Returns this host's addresses, except loopback and link-local addresses. `publishing` is the
+/// file of another network namespace whose addresses also count as the host's. Addresses that
+/// cannot be read are omitted.
 pub fn known(publishing: Option<&Path>) -> BTreeSet<IpAddr> {
     let mut all = here();
     all.extend(publishing.and_then(within).unwrap_or_default());
     all.into_iter().take(ADDRESSES_MAX).collect()
 }
 
-/// Of the calling thread's network namespace.
+/// Returns the addresses of the calling thread's network namespace.
 fn here() -> BTreeSet<IpAddr> {
     let read = |name: &str| fs::read_to_string(format!("/proc/thread-self/net/{name}"));
     let [ipv4, ipv6] = ["fib_trie", "if_inet6"].map(|name| read(name).unwrap_or_default());
@@ -32,11 +32,12 @@ fn within(namespace: &Path) -> Option<BTreeSet<IpAddr>> {
         move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network)).ok()?;
         Some(here())
     };
-    // A thread that went there is of no use here: this one ends.
+    // Use a throwaway thread, because it stays in the other namespace.
     std::thread::scope(|scope| scope.spawn(look).join().ok().flatten())
 }
 
-/// Of routes: under an address stands what it is.
+/// Parses the local IPv4 addresses from `fib_trie`, where each address is followed by lines with
+/// its route types.
 fn local4(text: &str) -> impl Iterator<Item = Ipv4Addr> {
     let mut named = None;
     let mut found = BTreeSet::new();
@@ -50,7 +51,7 @@ fn local4(text: &str) -> impl Iterator<Item = Ipv4Addr> {
     found.into_iter().filter(|address| !address.is_loopback() && !address.is_link_local())
 }
 
-/// One a line, its 32 digits first.
+/// Parses the IPv6 addresses from `if_inet6`, where each line starts with 32 hex digits.
 fn local6(text: &str) -> impl Iterator<Item = Ipv6Addr> {
     let digits = text.lines().filter_map(|line| line.split_whitespace().next());
     let read = digits.filter_map(|digits| u128::from_str_radix(digits, 16).ok());
@@ -73,7 +74,7 @@ mod tests {
         let give = |last: u8| format!("ip link set lo up; ip address add 192.0.2.{last}/32 dev lo");
         let given = Command::new("sh").args(["-ec", &give(7)]).status().unwrap();
         assert!(given.success());
-        // A namespace is there for as long as a process is in it.
+        // The namespace exists for as long as this process runs in it.
         let stay = format!("{}; echo; read -r _", give(8));
         let mut there = Command::new("unshare")
             .args(["--net", "sh", "-ec", &stay])

@@ -21,7 +21,7 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// In the host's run directory: whose it is.
+/// Name of the file in the host's run directory that holds the host id.
 const HOST_FILE: &str = "host";
 
 /// Proof that no fence lists the run. Hold it until the launch has finished or been abandoned.
@@ -31,12 +31,12 @@ pub struct LaunchPermit {
     _lock: File,
 }
 
-/// Before anything is started there.
+/// Records the host id in the run directory. Call this before starting any run there.
 pub fn name_host(run_directory: &Path, host: HostId) -> io::Result<()> {
     fs::write(run_directory.join(HOST_FILE), host.to_string())
 }
 
-/// Refuses a run that a fence names, and one of which that is not known.
+/// Returns a launch permit unless a fence lists the run. Also fails if the fences cannot be read.
 pub async fn admit(settings: &VmSettings) -> Result<LaunchPermit, LaunchError> {
     let owned = settings.clone();
     let looked = tokio::task::spawn_blocking(move || check_fences(&owned)).await;
@@ -70,7 +70,8 @@ fn check_fences(settings: &VmSettings) -> io::Result<Result<LaunchPermit, Launch
     Ok(Ok(LaunchPermit { _lock: lock }))
 }
 
-/// The keeper's copies, and the datastores of its disks, where a keeper may not have looked yet.
+/// Returns the directories to check for fences: the keeper's local copies, and the datastores of
+/// the run's disks, which the keeper may not have read yet.
 fn directories(settings: &VmSettings) -> io::Result<BTreeSet<PathBuf>> {
     let mut directories = BTreeSet::new();
     // The run directory is `<run>/<id>/<epoch>`. An inspection VM runs no container, so fences do
@@ -82,7 +83,7 @@ fn directories(settings: &VmSettings) -> io::Result<BTreeSet<PathBuf>> {
     }
     if let Some(host) = found(fs::read_to_string(run.join(HOST_FILE)))? {
         let host: HostId = host.parse().map_err(io::Error::other)?;
-        // `<datastore>/containers/<id>` and `<datastore>/volumes/<folder>/<id>`.
+        // The paths are `<datastore>/containers/<id>` and `<datastore>/volumes/<folder>/<id>`.
         let volumes = settings.volumes.iter().filter_map(|disk| disk.directory.ancestors().nth(3));
         let datastores = volumes.chain(settings.directory.ancestors().nth(2));
         directories.extend(datastores.map(|datastore| fences::directory(datastore, host)));

@@ -58,15 +58,16 @@ use watchdog::Watchdog;
 pub use crate::compat::in_keeper::*;
 
 const TICK: Duration = Duration::from_millis(100);
-/// Events on their way to the keeper; who has one more waits.
+/// Capacity of the keeper's event channel. Senders wait when it is full.
 const EVENTS: usize = 64;
-/// A new keeper vouches for nothing. For so long it waits for its first renewals, rather than freeze all for a
-/// moment; not with a watchdog, which may have been about to reset the host.
+/// How long a new keeper waits for its first renewals before it acts. It holds no lease yet, and
+/// would otherwise briefly freeze all runs. With a watchdog it does not wait, because the watchdog
+/// may have been about to reset the host.
 const FIRST_RENEWALS: Millis = 500;
-/// What the node said last, in the run directory.
+/// File in the run directory with the lease duration that the node last sent.
 const LEASE_SECONDS: StateFile<u32> = StateFile::new("lease-seconds", Format(0x4e06));
 
-/// Why the keeper cannot do its work.
+/// The reason the keeper cannot run.
 #[derive(Debug, thiserror::Error)]
 pub enum KeeperError {
     #[error(transparent)]
@@ -94,7 +95,7 @@ pub enum KeeperError {
 
 /// An input to the keeper's main loop.
 enum KeeperEvent {
-    /// No fences if it failed.
+    /// A lease renewal finished. `fences` is `None` if it failed.
     Renewed {
         datastore: usize,
         fences: Option<Vec<Fence>>,
@@ -103,7 +104,7 @@ enum KeeperEvent {
     Heard(NodeHeartbeat),
 }
 
-/// Runs until `shutdown` answers, and what runs can do without a keeper.
+/// Runs the keeper until `shutdown` completes and the remaining runs are safe without a keeper.
 pub async fn run(options: Options, shutdown: impl Future<Output = ()>) -> Result<(), KeeperError> {
     options.validate()?;
     let listener = control::bind(&socket(&options.run_directory)).await?;
@@ -127,10 +128,10 @@ pub async fn run(options: Options, shutdown: impl Future<Output = ()>) -> Result
         }
     }
     serving.abort();
-    // Its socket is free once it has heard of that.
+    // Wait for the aborted task, so that its socket is released.
     let _ = serving.await;
     if let Some(watchdog) = shell.watchdog {
-        // It says itself what goes wrong.
+        // `disarm` logs its own errors.
         let _ = tokio::task::spawn_blocking(move || watchdog.disarm()).await;
     }
     tracing::info!(
@@ -144,7 +145,7 @@ struct KeeperRuntime {
     keeper: Keeper,
     datastores: Vec<String>,
     writers: Vec<SyncSender<Renewal>>,
-    /// Datastores whose first renewal is waited for, and until when.
+    /// Datastores whose first renewal is still awaited, up to `waits_until`.
     unheard: BTreeSet<usize>,
     waits_until: Millis,
     surveyed: Option<Surveyed>,
@@ -173,7 +174,7 @@ impl KeeperRuntime {
         let writer = |datastore| writer::start(options, datastore, &boot, events.clone());
         let writers: Vec<_> = options.datastores.iter().map(writer).collect::<Result<_, _>>()?;
         survey::start(options, events.clone())?;
-        // Last: nothing may fail once it is armed.
+        // Open the watchdog last, because nothing may fail once it is armed.
         let watchdog = options.watchdog.as_deref().map(Watchdog::open).transpose()?;
         let is_strong = watchdog.as_ref().is_some_and(|watchdog| watchdog.is_strong);
         let now = since_boot_ms();
@@ -208,7 +209,7 @@ impl KeeperRuntime {
         }
     }
 
-    /// Answers whether the keeper is to end.
+    /// Runs one decision round, and returns whether the keeper should exit.
     fn turn(&mut self, now: Millis) -> bool {
         let renewals = self.keeper.renewals(now);
         let waits = now < self.waits_until;
@@ -235,7 +236,7 @@ impl KeeperRuntime {
     }
 
     fn execute_step(&self, surveyed: &Surveyed, decision: KeeperDecision) -> bool {
-        // Every signal goes out before the first line of the log, which may wait for a disk.
+        // Send every signal before logging anything, because logging may block on a disk.
         let taken: Vec<_> = (decision.steps.iter())
             .filter_map(|(id, step)| Some((*id, *step, surveyed.processes.get(id)?.take(*step))))
             .collect();

@@ -12,14 +12,14 @@ use sha2::{Digest as _, Sha256};
 
 /// The result of starting a blob upload.
 pub enum UploadStart {
-    /// It is there: taken from the other repository that was named.
+    /// The registry mounted the blob from another repository, so no upload is needed.
     Mounted,
-    /// It is to be sent to this address.
+    /// The blob must be uploaded to this URL.
     Upload(Url),
 }
 
 impl RegistrySession {
-    /// A small one, checked.
+    /// Downloads a small blob, such as an image config, and verifies its digest.
     pub async fn small_blob(&self, wanted: &Descriptor) -> Result<Vec<u8>, RegistryError> {
         let name = wanted.digest.to_string();
         let get = || self.object(Method::GET, "blobs", &name, |request| request);
@@ -33,8 +33,9 @@ impl RegistrySession {
         Ok(body)
     }
 
-    /// The bytes of a blob from `offset` on, and where they really begin: a registry may not know how
-    /// to leave some out. The caller retries, so that it can report the delay.
+    /// Requests a blob from `offset` on. Also returns the offset at which the response really
+    /// starts, because a registry may ignore range requests. The caller retries, so that it can
+    /// report the delay.
     pub async fn blob(
         &self,
         digest: BlobDigest,
@@ -51,8 +52,8 @@ impl RegistrySession {
         Ok((response, if partial { offset } else { 0 }))
     }
 
-    /// `false` also if the registry refuses to tell, as some do for a new repository. If pushing is
-    /// forbidden, the upload reports that.
+    /// Whether the repository has the blob. Also returns `false` if the registry rejects the check,
+    /// as some do for a new repository. If pushing is forbidden, the upload reports that.
     pub async fn has_blob(&self, digest: BlobDigest) -> Result<bool, RegistryError> {
         match self.object(Method::HEAD, "blobs", &digest.to_string(), |request| request).await {
             Ok(_) => Ok(true),
@@ -61,14 +62,14 @@ impl RegistrySession {
         }
     }
 
-    /// Begins an upload, unless the registry can take the blob from its repository `from`.
+    /// Starts an upload, unless the registry can mount the blob from its repository `from`.
     pub async fn begin(
         &self,
         digest: BlobDigest,
         from: Option<&str>,
     ) -> Result<UploadStart, RegistryError> {
         match self.post_upload(digest, from).await {
-            // A mount needs the right to pull from the other repository; an upload does not.
+            // A mount needs pull access to the other repository, but an upload does not.
             Err(error) if from.is_some() && error.is_rejection() => {
                 self.post_upload(digest, None).await
             }
@@ -101,7 +102,7 @@ impl RegistrySession {
         Ok(UploadStart::Upload(url))
     }
 
-    /// Sends all of a blob to where it is to go. `pieces` begins it, each time anew.
+    /// Uploads a whole blob to `url`. `chunks` creates a fresh body stream for each attempt.
     pub async fn upload<S, E>(
         &self,
         url: &Url,

@@ -29,8 +29,9 @@ pub enum DestinationAccess {
     Submit,
 }
 
-/// Refuses a request to `to`, which the response from `from` named. `resolved` has the addresses of
-/// the name in an `http` URL; for `https`, [`CheckedResolver`] judges them. Pure.
+/// Checks whether a response from `from` may direct a request to `to`. For an `http` URL,
+/// `resolved` holds the addresses of its host name. For `https`, [`CheckedResolver`] checks the
+/// addresses instead. Pure.
 pub fn check(
     options: &RegistryOptions,
     from: &Url,
@@ -59,7 +60,8 @@ pub fn check(
         if !options.is_insecure(&format!("{from_host}:{from_port}")) {
             return refuse("which is this host; only an insecure registry may point there");
         }
-        // A tenant causes the same request by naming the target as the registry.
+        // Harmless, because a tenant could cause the same request by naming the target as the
+        // registry.
         let is_pull = access == DestinationAccess::Download
             && is_host_or_link_local(from_host)
             && is_host_or_link_local(host);
@@ -80,7 +82,8 @@ pub fn check(
     refuse(&format!("which is plain HTTP; to allow that, {advice}"))
 }
 
-/// The addresses of the name in a URL; none if it has no name or the lookup fails.
+/// Resolves the host name of a URL. Returns no addresses if the URL has no host name or the lookup
+/// fails.
 pub async fn resolve(url: &Url) -> Vec<IpAddr> {
     let Some(name) = url.domain() else { return Vec::new() };
     let found = tokio::net::lookup_host((name, 0)).await;
@@ -101,13 +104,13 @@ fn is_blob(url: &Url) -> bool {
         && url.query().is_none()
 }
 
-/// Looks names up for the HTTP client. It judges the addresses that are connected to, so a name
-/// name cannot pass with one address and then resolve to another.
+/// DNS resolver for the HTTP client. It checks the addresses that are actually connected to, so a
+/// name cannot pass the check with one address and then resolve to another.
 #[derive(Clone)]
 pub struct CheckedResolver {
-    /// Names that may have any address, also one of this host.
+    /// Names that may resolve to any address, including an address of this host.
     pub known: Vec<String>,
-    /// Other names must be in the insecure networks of these options.
+    /// If set, all other names must resolve into the insecure networks of these options.
     pub confined: Option<Arc<RegistryOptions>>,
 }
 

@@ -8,7 +8,7 @@ use serde::Deserialize;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Longest refusal that is read, in bytes.
+/// Maximum number of bytes read from an error response.
 const REFUSAL_MAX: usize = 64 << 10;
 
 #[derive(Debug, thiserror::Error)]
@@ -21,10 +21,10 @@ pub enum RegistryError {
     Certificate { path: PathBuf, reason: String },
     #[error("{0}")]
     Unreachable(String),
-    /// It leads to where it may not lead.
+    /// The registry directed a request to a forbidden destination.
     #[error("{0}")]
     Astray(String),
-    /// As the registry says it: a code and a text.
+    /// An error response from the registry, with its code and message.
     #[error("{}: {message}", .code.to_lowercase().replace('_', " "))]
     Refused { status: u16, code: String, message: String },
     /// The registry is busy, and sent `Retry-After`.
@@ -41,7 +41,8 @@ pub enum RegistryError {
 }
 
 impl RegistryError {
-    /// Of the address that was asked only the host is told: the rest may hold a user's name.
+    /// Converts a connection error. Reports only the URL's origin, because the rest may contain a
+    /// user name.
     pub fn unreachable(error: reqwest::Error) -> RegistryError {
         let host = error.url().map(|url| url.origin().ascii_serialization());
         let causes = berth_node_base::error_chain::with_causes(&error.without_url());
@@ -55,7 +56,7 @@ impl RegistryError {
         RegistryError::Setup(error.without_url())
     }
 
-    /// What the registry says of a request that it did not carry out.
+    /// Converts an HTTP error response.
     pub async fn of(response: Response) -> RegistryError {
         let header = response.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok());
         let delay =
@@ -99,7 +100,7 @@ impl RegistryError {
         let refusal: ErrorResponse = serde_json::from_slice(&body).unwrap_or_default();
         let (code, message) = match refusal.errors.into_iter().next() {
             Some(single) => (single.code, single.message),
-            // An answer to HEAD has no body.
+            // A response to HEAD has no body.
             None if status == StatusCode::NOT_FOUND => {
                 ("MANIFEST_UNKNOWN".to_owned(), "manifest unknown".to_owned())
             }
@@ -126,18 +127,18 @@ impl RegistryError {
             || matches!(self, RegistryError::Refused { status, .. } if retry::BUSY.contains(status))
     }
 
-    /// Whether the registry answered, and would answer the same again.
+    /// Whether the registry refused the request and would refuse it again.
     pub(super) fn is_rejection(&self) -> bool {
         matches!(self, RegistryError::Refused { .. }) && !self.is_busy()
     }
 
-    /// How long the registry asked to be left alone.
+    /// Returns the delay that the registry requested with `Retry-After`.
     pub fn retry_after(&self) -> Option<Duration> {
         let RegistryError::Throttled { retry_after, .. } = self else { return None };
         Some(*retry_after)
     }
 
-    /// Whether asking again may help.
+    /// Whether a retry may succeed.
     pub fn passes(&self) -> bool {
         match self {
             RegistryError::Unreachable(_) => true,
@@ -154,7 +155,8 @@ impl RegistryError {
         }
     }
 
-    /// For a client that wanted `name` (with its tag) of a repository.
+    /// Returns the error kind and message for a client that requested `name`, including its tag,
+    /// from `repository`.
     pub fn told(&self, repository: &Repository, name: &str) -> (RegistryErrorKind, String) {
         let text = berth_node_base::error_chain::with_causes(self);
         match self {
@@ -199,7 +201,7 @@ mod parsers {
 
     #[test]
     fn refusals() {
-        // Answers are waited for with a clock.
+        // Reading a response uses a timeout, which needs a runtime with timers.
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
         let _within = runtime.enter();
         let repository = Repository {

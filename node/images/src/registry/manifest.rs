@@ -16,7 +16,7 @@ use reqwest::header::{ACCEPT, CONTENT_TYPE};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-/// Bound of a manifest and of a config document, in bytes.
+/// Maximum size of a manifest or config document, in bytes.
 pub const DOCUMENT_MAX: usize = 4 << 20;
 const ACCEPTED: &str = "application/vnd.docker.distribution.manifest.v2+json, \
      application/vnd.docker.distribution.manifest.list.v2+json, \
@@ -41,12 +41,12 @@ impl Descriptor {
     }
 }
 
-/// The image behind a name.
+/// The image manifest that a tag or digest resolves to.
 pub struct Manifest {
-    /// Of what the name leads to: the manifest, or the list that it stands in.
+    /// Digest that the name resolves to: of the manifest itself, or of the list that contains it.
     pub digest: BlobDigest,
     pub config: Descriptor,
-    /// Lowest first.
+    /// Layer descriptors, lowest first.
     pub layers: Vec<Descriptor>,
 }
 
@@ -61,14 +61,15 @@ struct Document {
 }
 
 impl Document {
-    /// Of a list, the entry for our guests.
+    /// If this document is a manifest list, returns the entry that best matches the guests'
+    /// platform.
     fn ours(&self) -> Result<Option<BlobDigest>, RegistryError> {
         let Some(entries) = &self.manifests else { return Ok(None) };
         let fitting = entries.iter().filter_map(|entry| {
             let fit = PlatformFit::of(entry.platform.as_ref())?;
             Some((fit, entry))
         });
-        // The first of the best.
+        // The first entry wins a tie.
         let ours = fitting.min_by_key(|(fit, _)| *fit);
         ours.map(|(_, ours)| Some(ours.digest)).ok_or(RegistryError::NoPlatform(PLATFORM))
     }
@@ -91,7 +92,7 @@ struct FetchedManifest {
 }
 
 impl FetchedManifest {
-    /// `said` is the media type of the answer.
+    /// Verifies and parses a manifest. `content_type` is the response's media type.
     fn read(wanted: &str, said: String, body: &[u8]) -> Result<FetchedManifest, RegistryError> {
         let digest = BlobDigest::from_bytes(Sha256::digest(body).into());
         if wanted.parse().is_ok_and(|expected: BlobDigest| expected != digest) {
@@ -107,7 +108,7 @@ impl FetchedManifest {
 }
 
 impl RegistrySession {
-    /// The image of a tag or digest.
+    /// Fetches the image manifest for a tag or digest.
     pub async fn manifest(&self, wanted: &str) -> Result<Manifest, RegistryError> {
         let top = self.fetch(wanted).await?;
         let document = match top.document.ours()? {
@@ -117,9 +118,9 @@ impl RegistrySession {
         document.image(wanted, top.digest)
     }
 
-    /// Whether a tag or digest still names this manifest. It sends HEAD, which Docker Hub does not
-    /// count as a pull. `false` if the registry does not tell: a GET then gives the answer or the
-    /// reason, for a response to HEAD has no body.
+    /// Whether a tag or digest still names this manifest. Uses HEAD, which Docker Hub does not
+    /// count as a pull. Returns `false` if HEAD is inconclusive: its response has no body, so a GET
+    /// must provide the result or the error.
     pub async fn is_unchanged(
         &self,
         wanted: &str,
@@ -142,7 +143,7 @@ impl RegistrySession {
         FetchedManifest::read(wanted, said, &body)
     }
 
-    /// Puts a manifest under a tag.
+    /// Uploads a manifest under `tag`.
     pub async fn put_manifest(
         &self,
         tag: &str,
@@ -155,7 +156,7 @@ impl RegistrySession {
     }
 }
 
-/// What a registry has under a name, without the image itself.
+/// Fetches the descriptor and platforms for a tag or digest, without downloading the image.
 pub async fn distribution(
     session: &RegistrySession,
     wanted: &str,
@@ -180,7 +181,7 @@ pub async fn distribution(
     })
 }
 
-/// `config` is the config document of an image.
+/// Parses the platform from an image's config document.
 fn platform_of(config: &[u8]) -> Result<ImagePlatform, RegistryError> {
     serde_json::from_slice(config)
         .map_err(|error| RegistryError::Answer(format!("image config: {error}")))

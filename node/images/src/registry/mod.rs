@@ -56,14 +56,15 @@ use transport::Transport;
 use trust::Trust;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// What Docker Hub is called, and where it is.
+/// Docker Hub's registry name and URL.
 const HUB: (&str, &str) = ("docker.io", "https://registry-1.docker.io");
-/// Where its images are searched for.
+/// URL of Docker Hub's search index.
 const HUB_INDEX: &str = "https://index.docker.io";
-/// Registries whose connections are kept. Tenants say which there are.
+/// Maximum number of registries with cached connections. Bounded because tenants choose the
+/// registries.
 const KNOWN_MAX: usize = 64;
 
-/// The registries that this node reaches. Clones share their connections.
+/// The node's client for all registries. Clones share their connections.
 #[derive(Clone)]
 pub struct Registries {
     inner: Arc<Inner>,
@@ -71,7 +72,7 @@ pub struct Registries {
 
 struct Inner {
     options: Arc<RegistryOptions>,
-    /// Made when they are first asked; who was asked last stands last.
+    /// Cached transports, created on first use and ordered most recently used last.
     known: Mutex<Vec<CachedRegistry>>,
 }
 
@@ -79,7 +80,8 @@ struct Inner {
 struct CachedRegistry {
     host: String,
     insecure: bool,
-    /// When its directory of certificates, and each file in there, was last changed; empty without one.
+    /// Modification times of the registry's certificate directory and each file in it. Empty if
+    /// there is no such directory.
     certificates: Vec<SystemTime>,
     transport: Transport,
 }
@@ -87,17 +89,18 @@ struct CachedRegistry {
 /// One route to a registry.
 #[derive(Clone)]
 struct RegistryRoute {
-    /// `https://registry.example`, without a slash at the end.
+    /// Base URL without a trailing slash, such as `https://registry.example`.
     base: String,
     transport: Transport,
-    /// Not the registry itself: what it does not have may be there.
+    /// Whether this route is a mirror. Content that a mirror lacks may still be on the registry
+    /// itself.
     mirror: bool,
     /// Used only if the registry's name resolves into an insecure network.
     by_address: bool,
 }
 
 impl RegistryRoute {
-    /// Whether an address is of this registry and no other.
+    /// Whether `url` has the same origin as this route.
     fn is_at(&self, url: &Url) -> bool {
         Url::parse(&self.base).is_ok_and(|base| base.origin() == url.origin())
     }
@@ -117,7 +120,7 @@ impl Registries {
         Registries { inner: Arc::new(Inner { options, known: Mutex::default() }) }
     }
 
-    /// Nothing is asked yet.
+    /// Opens a session for a repository. Sends no request yet.
     pub fn open(
         &self,
         repository: &Repository,
@@ -154,7 +157,8 @@ impl Registries {
         Ok(ways)
     }
 
-    /// A host that is not listed as insecure is tried with verified TLS first.
+    /// Adds the routes to `host`. A host that is not listed as insecure is tried with verified TLS
+    /// first.
     fn add_routes(
         &self,
         ways: &mut Vec<RegistryRoute>,
@@ -181,7 +185,8 @@ impl Registries {
         Ok(())
     }
 
-    /// One that was kept, unless its certificates are others by now.
+    /// Returns the cached transport for `host`, or creates a new transport if there is none or the
+    /// certificates have changed.
     fn transport(&self, host: &str, insecure: bool) -> Result<Transport, RegistryError> {
         let directory = self.inner.options.certificates.join(host);
         let files = std::fs::read_dir(&directory).into_iter().flatten().flatten();
@@ -203,7 +208,8 @@ impl Registries {
         Ok(transport)
     }
 
-    /// `certified`: the operator has certificates for it.
+    /// Creates a transport. `certified` is true if the operator has installed certificates for
+    /// `host`.
     fn make_transport(
         &self,
         host: &str,
@@ -222,10 +228,10 @@ impl Registries {
                 .dns_resolver(Arc::new(lookup))
                 .user_agent(concat!("berth/", env!("CARGO_PKG_VERSION")));
             if berth_node_base::address::is_host_or_link_local(name) {
-                // No proxy leads to this host's own loopback.
+                // A proxy cannot reach this host's loopback.
                 builder = builder.no_proxy();
             } else if let Some(proxy) = &options.proxy {
-                // Without one of its own, the node's environment says which proxy is used.
+                // Without a configured proxy, the node's environment variables select the proxy.
                 let except = NoProxy::from_string(&options.no_proxy.join(","));
                 let proxy = Proxy::all(proxy).map_err(RegistryError::setup)?;
                 builder = builder.proxy(proxy.no_proxy(except));

@@ -4,26 +4,28 @@ use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-/// What the HTTP client looks at.
+/// Environment variables from which the HTTP client reads its proxy.
 const PROXIES: [&str; 6] =
     ["ALL_PROXY", "all_proxy", "HTTP_PROXY", "http_proxy", "HTTPS_PROXY", "https_proxy"];
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct RegistryOptions {
-    /// Registries (`host` or `host:port`) and networks (`10.0.0.0/8`) that may speak plain HTTP and
-    /// whose certificates are not checked. This host's own loopback always counts. Other registries
-    /// may redirect to these in plain HTTP.
+    /// Registries (`host` or `host:port`) and networks (`10.0.0.0/8`) that may use plain HTTP and
+    /// whose certificates are not verified. This host's loopback is always included. Other
+    /// registries may redirect to these over plain HTTP.
     pub insecure: Vec<String>,
-    /// Asked before Docker Hub, in this order: `https://mirror.example`.
+    /// Docker Hub mirrors, such as `https://mirror.example`. They are tried in order before Docker
+    /// Hub.
     pub mirrors: Vec<String>,
-    /// `<certificates>/<registry>/*.crt` are authorities that are trusted for that registry, beside
-    /// those of the host. `*.cert` and `*.key` there are client certificates.
+    /// Certificate directory. `<certificates>/<registry>/*.crt` are CAs trusted for that registry
+    /// in addition to the host's. `*.cert` and `*.key` there are client certificates.
     pub certificates: PathBuf,
-    /// `http://host:port`; else what `HTTPS_PROXY` and its kin say.
+    /// Proxy URL, such as `http://host:port`. Defaults to `HTTPS_PROXY` and related environment
+    /// variables.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub proxy: Option<String>,
-    /// Hosts, domains and networks that `proxy` is not for.
+    /// Hosts, domains and networks that bypass `proxy`.
     pub no_proxy: Vec<String>,
 }
 
@@ -40,7 +42,7 @@ impl Default for RegistryOptions {
 }
 
 impl RegistryOptions {
-    /// The first entry that makes no sense, with the option's name and the rule.
+    /// Returns the first invalid entry as its option name, its value and the rule that it breaks.
     pub fn wrong(&self) -> Option<(&'static str, &str, &'static str)> {
         let insecure = self.insecure.iter().find(|entry| {
             let network = entry.contains('/');
@@ -64,7 +66,8 @@ impl RegistryOptions {
         mirrors.any(|(_, mirror)| mirror.trim_end_matches('/') == host)
     }
 
-    /// Hosts of the proxies that may be asked: `proxy`, or those that the environment names.
+    /// Returns the host names of the proxies in use: `proxy`, or else the proxies named in the
+    /// environment.
     pub fn proxies(&self) -> Vec<String> {
         let said = match &self.proxy {
             Some(proxy) => vec![proxy.clone()],
@@ -89,7 +92,7 @@ impl RegistryOptions {
             })
     }
 
-    /// Whether there are addresses, and all are in insecure networks.
+    /// Whether `addresses` is not empty and entirely within insecure networks.
     pub(super) fn covers(&self, addresses: &[IpAddr]) -> bool {
         let is_covered = |address: &IpAddr| self.networks().any(|one| is_within(*address, one));
         !addresses.is_empty() && addresses.iter().all(is_covered)
@@ -104,14 +107,14 @@ impl RegistryOptions {
         self.insecure.iter().any(|entry| entry.eq_ignore_ascii_case(host))
     }
 
-    /// Whether an entry names this very port.
+    /// Whether an insecure entry names exactly this host and port.
     pub(super) fn lists_port(&self, host: &str, port: u16) -> bool {
         let wanted = format!("{host}:{port}");
         self.insecure.iter().any(|entry| entry.eq_ignore_ascii_case(&wanted))
     }
 }
 
-/// `[::1]:5000` is `[::1]`.
+/// Strips the port, so that `[::1]:5000` becomes `[::1]`.
 pub fn without_port(registry: &str) -> &str {
     match registry.rsplit_once(':') {
         Some((host, port)) if !port.ends_with(']') => host,

@@ -2,7 +2,7 @@
 
 use serde::Deserialize;
 
-/// What container VMs run.
+/// The platform that container VMs run.
 pub const PLATFORM: &str = "linux/amd64";
 
 /// A platform, as written in manifest lists of registries and archives.
@@ -19,16 +19,16 @@ pub struct ImagePlatform {
 /// How well a list entry matches the guests. Smaller is better.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PlatformFit {
-    /// Every guest has these instructions.
+    /// Every guest supports this CPU variant.
     Sure,
-    /// For newer processors than guests may have.
+    /// The variant needs a newer CPU than some guests have.
     Newer,
-    /// It does not say what it is for; its config will.
+    /// The entry has no platform, so its config decides.
     Unsaid,
 }
 
 impl PlatformFit {
-    /// `None` if it is for something else.
+    /// Returns `None` if the entry is for another platform.
     pub fn of(platform: Option<&ImagePlatform>) -> Option<PlatformFit> {
         let Some(platform) = platform else { return Some(PlatformFit::Unsaid) };
         let is_amd64 = ["amd64", "x86_64", "x86-64"].contains(&platform.architecture.as_str());

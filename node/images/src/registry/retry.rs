@@ -5,20 +5,21 @@ use berth_model::Timestamp;
 use chrono::DateTime;
 use std::time::Duration;
 
-/// Statuses that say "not now".
+/// HTTP statuses that indicate a temporary failure.
 pub const BUSY: [u16; 6] = [408, 429, 500, 502, 503, 504];
 /// A longer `Retry-After`, as for an exhausted quota, is reported instead of waited for.
 pub const RETRY_AFTER_MAX: Duration = Duration::from_secs(60);
 const RETRIES_MAX: u32 = 4;
 const FIRST_DELAY: Duration = Duration::from_millis(500);
 
-/// The delay before the next attempt, after so many `retries`; `None` to give up.
+/// Returns the delay before the next attempt, given the number of `retries` so far, or `None` to
+/// give up.
 pub fn delay(error: &RegistryError, retries: u32) -> Option<Duration> {
     let again = error.is_busy() && error.passes() && retries < RETRIES_MAX;
     again.then(|| error.retry_after().unwrap_or(FIRST_DELAY * (1 << retries)))
 }
 
-/// A `Retry-After` header holds seconds or a date.
+/// Parses a `Retry-After` header, which holds seconds or a date.
 pub fn parse_retry_after(value: &str, now: Timestamp) -> Option<Duration> {
     if let Ok(seconds) = value.parse() {
         return Some(Duration::from_secs(seconds));

@@ -1,4 +1,4 @@
-//! Ways to a registry that are not the straight one, and lists of images for several platforms.
+//! Tests of mirrors, proxies and multi-platform manifest lists.
 
 use super::testing::{Played, credentials};
 use super::{Registries, RegistryOptions, SessionPurpose, distribution};
@@ -113,7 +113,7 @@ async fn a_registry_behind_a_proxy_is_known_by_an_authority_of_its_own() {
     let proxy = Some(format!("http://{}", tunnel(played.address.clone()).await));
     let certificates = directory.path().join("certificates");
     let options = RegistryOptions { proxy, certificates, ..RegistryOptions::default() };
-    // Its authority may come while the node runs.
+    // The registry's CA may be installed while the node is running.
     let registries = Registries::new(options.clone());
     let enter = async || {
         let repository = named("registry.test:5000");
@@ -124,7 +124,7 @@ async fn a_registry_behind_a_proxy_is_known_by_an_authority_of_its_own() {
     assert!(refused.contains("UnknownIssuer"), "{refused}");
     let own = options.certificates.join("registry.test:5000");
     std::fs::create_dir_all(&own).unwrap();
-    // A file without one, which is then written anew in its place.
+    // Start with an empty CA file, then overwrite it in place.
     let empty = std::fs::File::create(own.join("ca.crt")).unwrap();
     empty.set_modified(std::time::SystemTime::UNIX_EPOCH).unwrap();
     assert!(enter().await.unwrap_err().contains("UnknownIssuer"));
@@ -144,7 +144,8 @@ fn server_config(files: &TlsFiles) -> ServerConfig {
         .unwrap()
 }
 
-/// A proxy that leads every connection to `target`; answers its address.
+/// Starts a CONNECT proxy that forwards every connection to `target`, and returns the proxy's
+/// address.
 pub(super) async fn tunnel(target: String) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, PoisonError};
 
-/// Tags that one repository may list.
+/// Maximum number of tags accepted from one repository.
 const TAGS_MAX: usize = 10_000;
 
 /// Builds a request from a route's HTTP client and base URL.
@@ -22,13 +22,13 @@ type RequestFactory<'a> = &'a (dyn Fn(&Client, &str) -> RequestBuilder + Send + 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SessionPurpose {
     Pull,
-    /// Also reads from these other repositories of the registry.
+    /// Push, with pull access to the `related` repositories of the same registry.
     Push {
         related: Vec<String>,
     },
-    /// Only show the credentials.
+    /// Only verify the credentials.
     Login,
-    /// Of the whole registry.
+    /// Search the whole registry.
     Search,
 }
 
@@ -53,12 +53,12 @@ impl SessionPurpose {
 /// An authorised connection to one repository.
 pub struct RegistrySession {
     ways: Vec<RegistryRoute>,
-    /// The first that is still worth asking.
+    /// Index of the first usable registry route.
     chosen: AtomicUsize,
     repository: Repository,
     credentials: Credentials,
     scopes: Vec<String>,
-    /// What was shown last, by way.
+    /// The last `Authorization` header sent on each route, keyed by base URL.
     shown: Mutex<BTreeMap<String, HeaderValue>>,
 }
 
@@ -74,12 +74,12 @@ impl RegistrySession {
         RegistrySession { ways, chosen, repository, credentials, scopes, shown }
     }
 
-    /// Whether the registry is there and takes the credentials.
+    /// Checks that the registry is reachable and accepts the credentials.
     pub async fn enter(&self) -> Result<(), RegistryError> {
         self.ask(&|client, base| client.get(format!("{base}/v2/"))).await.map(drop)
     }
 
-    /// Every tag of the repository, in the registry's order.
+    /// Returns all tags of the repository, in the registry's order.
     pub async fn tags(&self) -> Result<Vec<String>, RegistryError> {
         let (mut tags, mut pages) = (Vec::new(), 0);
         let mut next = Some(format!("/v2/{}/tags/list", self.repository.path));
@@ -88,7 +88,7 @@ impl RegistrySession {
             next = next_page(&response);
             tags.extend(tags_of(&read(response, 4 << 20).await?)?);
             pages += 1;
-            // Pages may be empty, without an end.
+            // Limit the page count too, because a registry could send empty pages forever.
             if tags.len().max(pages) > TAGS_MAX {
                 let reason = format!("the repository has more than {TAGS_MAX} tags; specify a tag");
                 return Err(RegistryError::Answer(reason));
@@ -97,15 +97,16 @@ impl RegistrySession {
         Ok(tags)
     }
 
-    /// Repositories that fit `term`. Only the first version of the protocol has a search, which Docker Hub
-    /// and some others still serve.
+    /// Searches for repositories that match `term`. Only the v1 registry API has a search endpoint,
+    /// which Docker Hub and some other registries still serve.
     pub async fn search(
         &self,
         term: &str,
         limit: u32,
     ) -> Result<Vec<FoundRepository>, RegistryError> {
         let (most, who) = (limit.to_string(), &self.credentials);
-        // Where everybody may search, nobody is asked for a name; it may find more all the same.
+        // A registry that allows anonymous search sends no challenge, so send credentials up front:
+        // they may yield more results.
         let is_named = !who.username.is_empty() && who.identity_token.is_empty();
         let make = |client: &Client, base: &str| {
             let query = [("q", term), ("n", most.as_str())];
@@ -119,12 +120,12 @@ impl RegistrySession {
             RegistryError::Refused { status, code, message }
         })?;
         let mut found = found_in(&read(response, 1 << 20).await?)?;
-        // Some registries send more.
+        // Some registries ignore the limit.
         found.truncate(limit as usize);
         Ok(found)
     }
 
-    /// `manifests` or `blobs`, of this repository.
+    /// Sends a request for an object of this repository. `kind` is `manifests` or `blobs`.
     pub(super) async fn object(
         &self,
         method: Method,
@@ -145,13 +146,13 @@ impl RegistrySession {
         format!("/v2/{}/{kind}/{name}", self.repository.path)
     }
 
-    /// Refuses an upload address that the registry may not name.
+    /// Checks that the registry is allowed to direct an upload to `to`.
     pub(super) async fn check_upload(&self, from: &Url, to: &Url) -> Result<(), RegistryError> {
         let way = &self.ways[self.chosen.load(Ordering::Relaxed)];
         way.transport.check(from, to, DestinationAccess::Submit).await
     }
 
-    /// [`Self::send`], repeated while the registry or its token service is busy.
+    /// Like [`Self::send`], but retries while the registry or its token service is busy.
     pub(super) async fn ask(&self, make: RequestFactory<'_>) -> Result<Response, RegistryError> {
         let mut retries = 0;
         loop {
@@ -167,8 +168,8 @@ impl RegistrySession {
         }
     }
 
-    /// Asks one way after the other until one does what is asked for. `sending` is for a body that
-    /// takes long.
+    /// Tries each route in turn until a request succeeds. `sending` tracks the progress of a large
+    /// request body.
     pub(super) async fn send(
         &self,
         make: RequestFactory<'_>,
@@ -188,7 +189,8 @@ impl RegistrySession {
                 Ok(response) => trouble = RegistryError::of(response).await,
                 Err(error) => trouble = error,
             }
-            // A registry that answers has the last word; a mirror has not.
+            // A response from the registry itself is final. After a mirror's error, try the next
+            // route.
             if !way.mirror && !matches!(trouble, RegistryError::Unreachable(_)) {
                 break;
             }
@@ -207,7 +209,8 @@ impl RegistrySession {
         let ask = async |shown: Option<HeaderValue>| {
             let build = || {
                 let mut request = make(&way.transport.https, &way.base).build()?;
-                // What a registry keeps elsewhere, it lets in by the address alone.
+                // Send credentials only to the registry's own origin. External storage is
+                // authorised by the URL alone.
                 if let Some(shown) = shown.as_ref().filter(|_| way.is_at(request.url())) {
                     request.headers_mut().insert(AUTHORIZATION, shown.clone());
                 }
@@ -244,8 +247,8 @@ impl RegistrySession {
             registry: response.url(),
         };
         match token::authorize(&way.transport, response.headers(), &applicant).await {
-            // Some token services refuse all scopes if one is denied. Those after the first only
-            // serve cross-repository mounts.
+            // Some token services refuse all scopes if one is denied. The scopes after the first
+            // are needed only for cross-repository mounts.
             Err(error) if error.is_rejection() && self.scopes.len() > 1 => {
                 let applicant = TokenClient { scopes: &self.scopes[..1], ..applicant };
                 token::authorize(&way.transport, response.headers(), &applicant).await
@@ -255,7 +258,7 @@ impl RegistrySession {
     }
 }
 
-/// Of one page.
+/// Parses one page of a tag list.
 fn tags_of(page: &[u8]) -> Result<Vec<String>, RegistryError> {
     #[derive(Deserialize)]
     struct Page {
@@ -266,7 +269,7 @@ fn tags_of(page: &[u8]) -> Result<Vec<String>, RegistryError> {
     Ok(page.tags.unwrap_or_default())
 }
 
-/// In the answer to a search.
+/// Parses a search response.
 fn found_in(answer: &[u8]) -> Result<Vec<FoundRepository>, RegistryError> {
     #[derive(Deserialize)]
     struct SearchResponse {
@@ -290,21 +293,22 @@ fn found_in(answer: &[u8]) -> Result<Vec<FoundRepository>, RegistryError> {
     Ok(found.collect())
 }
 
-/// The path of the next page, where the registry names one.
+/// Returns the path of the next page from the `Link` header, if there is one.
 fn next_page(response: &Response) -> Option<String> {
     let link = response.headers().get(LINK)?.to_str().ok()?;
     let (target, rest) = link.split_once('<')?.1.split_once('>')?;
     if !rest.contains("next") {
         return None;
     }
-    // What has no host has a path without a slash, which would make another host of the registry's.
+    // A URL without a host has a path without a leading slash. Appending that to the base URL would
+    // change the registry's host name.
     let url = response.url().join(target).ok().filter(Url::has_host)?;
     let query = url.query().map(|query| format!("?{query}")).unwrap_or_default();
     Some(format!("{}{query}", url.path()))
 }
 
-/// The media type and body of a manifest or config. A connection that breaks during the body gets
-/// one more attempt.
+/// Returns the media type and body of a manifest or config. Retries once if the connection breaks
+/// during the body.
 pub(super) async fn read_document<F>(
     get: impl Fn() -> F,
 ) -> Result<(String, Vec<u8>), RegistryError>
@@ -323,7 +327,7 @@ where
     }
 }
 
-/// The whole body, up to `limit` bytes.
+/// Reads the whole body, and fails if it exceeds `limit` bytes.
 pub(super) async fn read(mut response: Response, limit: usize) -> Result<Vec<u8>, RegistryError> {
     let mut body = Vec::new();
     while let Some(piece) = timeouts::chunk(&mut response).await? {

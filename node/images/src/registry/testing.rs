@@ -1,5 +1,5 @@
-//! A registry of a few lines, for this client and for those who pull and push images with it: it asks
-//! for a token, knows ranges, and breaks a download off once.
+//! A minimal fake registry, for tests of this client and of code that pulls and pushes images with
+//! it. It requires a token, supports range requests, and can interrupt a download once.
 
 #![allow(clippy::unwrap_used, reason = "a failure here fails the test")]
 
@@ -15,30 +15,31 @@ use std::sync::{Arc, Mutex};
 
 #[derive(Default)]
 pub struct Content {
-    /// Blobs and manifests by what their paths end in.
+    /// Blobs and manifests, keyed by the last segment of their path.
     pub objects: BTreeMap<String, Vec<u8>>,
-    /// Method and path of every request that got in.
+    /// Method and path of every authorised request.
     pub asked: Vec<String>,
-    /// What each request showed that showed anything.
+    /// The `Authorization` header of every request that had one.
     pub shown: Vec<String>,
-    /// Who asked for tokens, and for what.
+    /// Credentials and query string of every token request.
     pub tokens: Vec<String>,
-    /// Breaks off in the middle the next time.
+    /// An object whose next download is cut off halfway.
     pub fragile: Option<String>,
-    /// Gives half of it and then nothing, for ever.
+    /// An object whose download stalls forever after the first half.
     pub stuck: Option<String>,
-    /// Who comes with this method, or for a `token`, is led to that address.
+    /// An HTTP method whose requests are redirected to the given URL. The key `token` replaces the
+    /// token realm instead.
     pub astray: Option<(&'static str, String)>,
-    /// Where uploads go, if not here.
+    /// Overrides the upload URL.
     pub upload: Option<String>,
-    /// Responses that replace the usual ones; the first that matches is used.
+    /// Responses that replace the usual responses. The first match is used.
     pub scripted: Vec<Scripted>,
     /// The request line of every request, with ` +credentials` if it had `Authorization`.
     pub log: Vec<String>,
 }
 
 pub struct Scripted {
-    /// A part of `METHOD path?query`.
+    /// A substring of `METHOD path?query` to match.
     pub request: String,
     pub times: usize,
     pub status: u16,
@@ -61,7 +62,7 @@ impl Played {
         let content: Arc<Mutex<Content>> = Arc::default();
         let data = web::Data::from(content.clone());
         let app = move || App::new().app_data(data.clone()).default_service(web::to(serve));
-        // A connection that is kept would go on answering for a moment after `stop`.
+        // With keep-alive, a connection would still be served for a moment after `stop`.
         let server = HttpServer::new(app).workers(1).keep_alive(KeepAlive::Disabled);
         let (_reserved, at) = berth_node_base::testing::reserved_port();
         let server = match tls {
@@ -80,19 +81,19 @@ impl Played {
         Repository { name: format!("{registry}/{path}"), registry, path }
     }
 
-    /// Answers its digest.
+    /// Stores a blob and returns its digest.
     pub fn hold(&self, bytes: &[u8]) -> BlobDigest {
         let digest = BlobDigest::from_bytes(Sha256::digest(bytes).into());
         self.content.lock().unwrap().objects.insert(digest.to_string(), bytes.to_vec());
         digest
     }
 
-    /// How often a request with this in it got in.
+    /// Counts the authorised requests that contain `part`.
     pub fn count(&self, part: &str) -> usize {
         self.content.lock().unwrap().asked.iter().filter(|asked| asked.contains(part)).count()
     }
 
-    /// Answers the next requests that contain `request` with this status and header.
+    /// Makes the next `times` requests that contain `request` receive this status and header.
     pub fn script(
         &self,
         request: &str,
@@ -105,7 +106,7 @@ impl Played {
         self.content.lock().unwrap().scripted.push(scripted);
     }
 
-    /// The requests since the last call.
+    /// Returns the requests logged since the last call.
     pub fn take_log(&self) -> Vec<String> {
         std::mem::take(&mut self.content.lock().unwrap().log)
     }

@@ -1,4 +1,4 @@
-//! The registry client against the fake registry of `testing`.
+//! Tests of the registry client against the fake registry in `testing`.
 
 use super::testing::{Played, credentials};
 use super::{Registries, RegistryOptions, SessionPurpose};
@@ -82,7 +82,7 @@ async fn a_registry_is_searched_or_says_that_it_cannot_be() {
     assert_eq!(played.count("GET /v1/search?q=my+box&n=7"), 2);
     {
         let content = played.content.lock().unwrap();
-        // ann:secret, though nobody asked.
+        // ann:secret, sent without a challenge.
         assert_eq!(content.shown[0], "Basic YW5uOnNlY3JldA==");
         assert!(content.tokens[0].contains("scope=registry%3Acatalog%3Asearch"));
     }

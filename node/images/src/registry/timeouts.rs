@@ -9,9 +9,9 @@ use reqwest::Response;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// Who says nothing for so long, and takes nothing, is gone.
+/// A request fails after this long without data in either direction.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// A registry that has all of a blob may take so long to look at it.
+/// Time allowed for a registry to process a blob after receiving all of it.
 const PROCESSING_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// The number of request body bytes not yet sent.
@@ -23,7 +23,7 @@ impl UnsentBytes {
         UnsentBytes(watch::Sender::new(size))
     }
 
-    /// All of it, once more.
+    /// Resets the count for a new attempt.
     pub fn begin(&self, size: u64) {
         self.0.send_replace(size);
     }
@@ -33,7 +33,7 @@ impl UnsentBytes {
     }
 }
 
-/// Waits for the head of an answer; `sending` is of a request whose body takes long.
+/// Waits for the response headers. `sending` tracks the progress of a large request body.
 pub async fn answer(
     answer: impl Future<Output = reqwest::Result<Response>>,
     sending: Option<&UnsentBytes>,
@@ -64,7 +64,7 @@ async fn with_idle_timeout<T>(
     }
 }
 
-/// The next bytes of an answer; `None` at its end.
+/// Reads the next chunk of a response body. Returns `None` at the end.
 pub async fn chunk(response: &mut Response) -> Result<Option<Bytes>, RegistryError> {
     within(response.chunk()).await
 }

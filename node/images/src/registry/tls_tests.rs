@@ -26,13 +26,14 @@ fn self_signed(name: &str, change: impl FnOnce(&mut CertificateParams)) -> SelfS
     SelfSigned { certificate: parameters.self_signed(&key).unwrap(), key }
 }
 
-/// As `openssl req -x509` does.
+/// Marks the certificate as a CA, as `openssl req -x509` does.
 fn make_ca(parameters: &mut CertificateParams) {
     parameters.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
 }
 
-/// Contacts a registry that has the certificate `server` and demands `client`, with these files in
-/// its directory. A proxy gives it a name, because on loopback certificates are not verified.
+/// Contacts a registry that presents the certificate `server` and requires `client`, with `files`
+/// in its `certs.d` directory. The registry is reached by name through a proxy, because
+/// certificates are not verified on loopback.
 async fn check(
     server: &SelfSigned,
     client: Option<&SelfSigned>,

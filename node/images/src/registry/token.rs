@@ -11,15 +11,15 @@ use serde::Deserialize;
 
 /// The credentials and scope of a token request.
 pub struct TokenClient<'a> {
-    /// None for a mirror: it is another's machine.
+    /// `None` for a mirror, which belongs to a third party.
     pub credentials: Option<&'a Credentials>,
-    /// `repository:library/busybox:pull`.
+    /// Scopes such as `repository:library/busybox:pull`.
     pub scopes: &'a [String],
-    /// What was asked, and wants to know.
+    /// URL of the request that received the challenge.
     pub registry: &'a Url,
 }
 
-/// Answers a challenge with the value of an `Authorization`.
+/// Returns the `Authorization` header value for the challenge in `headers`.
 pub async fn authorize(
     transport: &Transport,
     headers: &HeaderMap,
@@ -40,9 +40,9 @@ pub async fn authorize(
 
 /// The authentication that a registry requires.
 enum AuthChallenge {
-    /// Name and password, as they are written in the header.
+    /// A basic authentication header with user name and password.
     Password(HeaderValue),
-    /// What this request is answered with.
+    /// A request to the token service, whose response contains the token.
     Token(Box<RequestBuilder>),
 }
 
@@ -65,14 +65,14 @@ fn parse_challenge(
     }
     let named = applicant.credentials.filter(|credentials| !credentials.username.is_empty());
     let credentials = named.ok_or(RegistryError::NoCredentials)?;
-    // The HTTP client knows how to write it.
+    // Build a dummy request, so that the HTTP client encodes the header.
     let request = client.get("http://localhost/");
     let request = basic(request, credentials).build().map_err(RegistryError::setup)?;
     let shown = request.headers().get(AUTHORIZATION).cloned();
     shown.map(AuthChallenge::Password).ok_or(RegistryError::NoCredentials)
 }
 
-/// A header that shows in no debug output.
+/// Returns a header value that is hidden from debug output.
 pub fn secret(text: String) -> Result<HeaderValue, RegistryError> {
     let mut value = HeaderValue::try_from(text)
         .map_err(|_| RegistryError::Answer("the token is not a valid header value".into()))?;
@@ -125,7 +125,7 @@ fn token_request(
     })
 }
 
-/// From the answer of a token service.
+/// Parses the response of a token service.
 fn token_of(answer: &[u8]) -> Result<HeaderValue, RegistryError> {
     #[derive(Deserialize)]
     struct TokenResponse {

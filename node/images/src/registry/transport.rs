@@ -15,13 +15,15 @@ const REDIRECTS_MAX: usize = 10;
 #[derive(Clone)]
 pub struct Transport {
     pub https: Client,
-    /// Connects only to hosts and networks that the options name, whatever the DNS answers.
+    /// Client for plain HTTP. It connects only to the hosts and networks that the options list,
+    /// regardless of DNS responses.
     pub http: Client,
     pub options: Arc<RegistryOptions>,
 }
 
 impl Transport {
-    /// `build` is called once for each hop, because a streamed body cannot be cloned.
+    /// Sends a request and follows redirects. `build` is called once per hop, because a streamed
+    /// body cannot be cloned.
     pub async fn execute(
         &self,
         build: impl Fn() -> reqwest::Result<Request>,
@@ -59,7 +61,7 @@ impl Transport {
         )))
     }
 
-    /// Refuses a request to `to`, which the response from `from` named.
+    /// Checks whether a response from `from` may direct a request to `to`.
     pub async fn check(
         &self,
         from: &Url,

@@ -149,7 +149,7 @@ async fn a_name_is_insecure_only_if_it_resolves_into_an_insecure_network() {
         let mut ways = ways(&networks);
         let shown: Vec<_> = ways.iter().map(|way| (&way.base[..5], way.by_address)).collect();
         assert_eq!(shown, [("https", false), ("https", true), ("http:", true)]);
-        // The one name that resolves on every machine.
+        // `localhost` is the only name that resolves on every host.
         ways[2].base = "http://localhost".to_owned();
         assert_eq!(ways[2].is_allowed().await, expected, "{networks:?}");
     }

@@ -19,14 +19,14 @@ use std::sync::Arc;
 use x509_parser::parse_x509_certificate;
 
 pub enum Trust {
-    /// Those that the host trusts, and those in the registry's directory.
+    /// Trust the host's CAs and the certificates in the registry's directory.
     Authorities,
-    /// The registry was said to be insecure.
+    /// Accept any certificate, because the registry is configured as insecure.
     Anybody,
 }
 
 impl Trust {
-    /// `directory` need not be there.
+    /// Builds the TLS configuration. `directory` need not exist.
     pub fn config(&self, directory: &Path) -> Result<ClientConfig, RegistryError> {
         let provider = Arc::new(ring::default_provider());
         let verifier = match self {
@@ -55,7 +55,7 @@ impl Trusted {
     fn load(directory: &Path) -> Result<Trusted, RegistryError> {
         let mut certificates = rustls_native_certs::load_native_certs().certs;
         let mut roots = RootCertStore::empty();
-        // A store of the host may hold some that are of no use here.
+        // Skip certificates in the host's store that cannot be parsed.
         roots.add_parsable_certificates(certificates.iter().cloned());
         for path in files(directory, "crt") {
             for certificate in read_certificates(&path)? {
@@ -77,8 +77,8 @@ impl CertificatePolicy for Trusted {
         now: UnixTime,
     ) -> Result<(), rustls::Error> {
         let parsed = ParsedCertificate::try_from(end_entity)?;
-        // As in Go, a certificate that is itself trusted needs no chain. webpki would refuse the
-        // `CA:TRUE` that `openssl req -x509` gives a self-signed one.
+        // As in Go, a certificate that is itself trusted needs no chain. webpki would reject the
+        // `CA:TRUE` that `openssl req -x509` sets on a self-signed certificate.
         if self.certificates.iter().any(|one| one[..] == end_entity[..]) {
             check_validity_and_purpose(end_entity, now)?;
         } else {
@@ -113,12 +113,13 @@ fn check_validity_and_purpose(der: &[u8], now: UnixTime) -> Result<(), Certifica
     Ok(())
 }
 
-/// In the order of their file names.
+/// Client certificates, sorted by file name.
 #[derive(Debug)]
 struct ClientCertificates(Vec<Arc<CertifiedKey>>);
 
 impl ResolvesClientCert for ClientCertificates {
-    /// The first from an issuer that the server names, else the first.
+    /// Picks the first certificate from an issuer that the server names, or else the first usable
+    /// certificate.
     fn resolve(&self, issuers: &[&[u8]], schemes: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
         let is_named = |der: &CertificateDer<'_>| {
             parse_x509_certificate(der)
@@ -149,14 +150,14 @@ fn client_certificate(
     })?;
     let key = provider.key_provider.load_private_key(key).map_err(|error| unusable(path, error))?;
     let client = CertifiedKey::new(chain, key);
-    // Other errors mean only that rustls cannot compare them, as for X.509 version 1.
+    // Other errors mean only that rustls cannot compare the keys, as with X.509 version 1.
     if client.keys_match() == Err(InconsistentKeys::KeyMismatch.into()) {
         return Err(unusable(path, format!("{} is not its key", key_path.display())));
     }
     Ok(Arc::new(client))
 }
 
-/// Sorted; none if the directory does not exist.
+/// Returns the sorted paths with this extension, or none if the directory does not exist.
 fn files(directory: &Path, extension: &str) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
     let mut paths: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();

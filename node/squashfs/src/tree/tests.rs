@@ -1,4 +1,4 @@
-//! Layers over layers, by hand and against a plainer model.
+//! Tests of layer merging, with explicit examples and against a simpler model.
 
 use super::*;
 use berth_tar::entry;
@@ -25,7 +25,7 @@ fn lay(layers: &[&[(&str, TarKind)]]) -> Result<Tree, TreeError> {
     Ok(tree)
 }
 
-/// Names with the layer of their inode: `a@0`.
+/// Merges the layers and returns each path with the layer of its inode, such as `a@0`.
 fn check(layers: &[&[(&str, TarKind)]]) -> Vec<String> {
     let tree = lay(layers).unwrap();
     let shown = |(path, name): (&Vec<u8>, &Name)| {
@@ -116,7 +116,7 @@ fn names_that_lead_astray_are_refused() {
 
 #[test]
 fn names_are_below_the_image_s_root_wherever_they_say_they_begin() {
-    // As kaniko writes them.
+    // kaniko writes absolute paths like these.
     let rooted: &[_] = &[
         ("/", DIRECTORY),
         ("/bin/", DIRECTORY),
@@ -139,7 +139,7 @@ fn links_to_links_make_no_name_longer_than_a_kernel_takes() {
     let links = names.iter().map(String::as_str).zip(targets.map(|target| symlink(&target)));
     let entries: Vec<_> = links.chain([("link39/x", FILE)]).collect();
     assert!(matches!(lay(&[&entries]).unwrap_err(), TreeError::TooLong(_)));
-    // What it may be is made however deep it is.
+    // A path within the length limit is created, however deep it is.
     assert_eq!(lay(&[&[(&format!("{below}x"), FILE)]]).unwrap().names().count(), 2002);
 }
 
@@ -190,7 +190,7 @@ enum Said {
     Opaque(String),
 }
 
-/// The plain way: what a layer hides goes first, then its entries come in their order.
+/// A simple model that applies a layer's whiteouts first, and then its other entries in order.
 #[derive(Default)]
 struct Plain(BTreeMap<String, bool>);
 
@@ -274,7 +274,7 @@ proptest::proptest! {
                 let source = InodeSource { layer, ordinal: ordinal as u64 };
                 match tree.lay(said_as_entry(said), source) {
                     Ok(()) => {}
-                    // No tool writes a name below a file; the plain way would not notice.
+                    // No tool writes a path below a file, and the model does not detect that case.
                     Err(TreeError::BelowFile(_)) => return Ok(()),
                     Err(error) => panic!("{error}"),
                 }

@@ -25,7 +25,7 @@ pub(super) struct FenceTracker {
 #[derive(Clone, Debug)]
 struct TrackedFence {
     since: Millis,
-    /// When the grace of each is over.
+    /// The end of each fenced run's grace period.
     runs: BTreeMap<RunId, Millis>,
     stage: FenceStage,
 }
@@ -39,7 +39,7 @@ enum FenceStage {
 }
 
 impl FenceTracker {
-    /// There is no grace where the lease had `lapsed`.
+    /// Records a fence. Its runs get no grace period if the lease had `lapsed`.
     pub fn learn(&mut self, fence: &Fence, lapsed: bool, now: Millis) {
         let new = || TrackedFence { since: now, runs: BTreeMap::new(), stage: FenceStage::Open };
         let known = self.fences.entry(fence.number).or_insert_with(new);
@@ -71,7 +71,8 @@ impl FenceTracker {
                         obeyed.push(*number);
                     }
                 }
-                // While a run has its directory, a node may still want to launch it.
+                // Keep the fence while a listed run still has a directory, because the node may
+                // still try to launch that run.
                 FenceStage::Obeyed { since } if now >= since + KEPT && named.next().is_none() => {
                     known.stage = FenceStage::Spent;
                 }
@@ -81,12 +82,12 @@ impl FenceTracker {
         obeyed
     }
 
-    /// `None` if no fence names it.
+    /// Returns the time at which `run` must be killed, or `None` if no fence lists it.
     pub fn kill_at(&self, run: RunId) -> Option<Millis> {
         self.fences.values().filter_map(|known| known.runs.get(&run).copied()).min()
     }
 
-    /// Newest first.
+    /// Returns the applied fences, newest first.
     pub fn obeyed(&self) -> Vec<FenceNumber> {
         self.numbers(|stage| stage != FenceStage::Open)
     }

@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LeaseState {
-    /// Never renewed yet, and not for long.
+    /// The keeper started recently and has not renewed the lease yet.
     Starting,
     Kept,
-    /// Renewals are late; the lease still stands.
+    /// Renewals are late, but the lease is still valid.
     Slow,
-    /// It has ended, or is about to.
+    /// The lease has expired or is about to.
     Gone,
 }
 
@@ -34,7 +34,7 @@ pub enum HealthChange {
     Node(NodeState),
 }
 
-/// What `after` says that `before` did not.
+/// Returns the changes from `before` to `after`.
 pub fn health_changes(before: &KeeperHealth, after: &KeeperHealth) -> Vec<HealthChange> {
     let leases = after
         .leases

@@ -11,26 +11,26 @@ use berth_model::availability::FenceNumber;
 use berth_model::availability::witness::Fence;
 use berth_node_base::clock::Millis;
 
-/// Between renewals; a fifth of a lease if that is less.
+/// Interval between renewals, capped at a fifth of the lease duration.
 const PERIOD: Millis = 1_000;
-/// After one that failed.
+/// Delay before retrying a failed renewal.
 const RETRY: Millis = 250;
-/// So long before its lease ends a run is frozen; two fifths of a lease if that is less.
+/// A run is frozen this long before its lease expires. Capped at two fifths of the lease duration.
 const MARGIN: Millis = 2_000;
 
 /// The keeper's view of its own lease on one datastore.
 #[derive(Clone, Debug, Default)]
 pub(super) struct OwnLeaseState {
-    /// An exactly-one run has a disk there.
+    /// Whether an exactly-one run has a disk on this datastore.
     pub is_needed: bool,
     last: Option<RenewalAttempt>,
-    /// When the last renewal that counted began.
+    /// Start time of the last successful renewal.
     renewed: Option<Millis>,
-    /// From then on nothing is vouched for.
+    /// Time from which the keeper treats the lease as invalid.
     lapses: Millis,
-    /// No witness sees it end before.
+    /// Earliest time at which a witness could see the lease expire.
     ends: Millis,
-    /// As of the last look.
+    /// The fences found by the last successful renewal.
     fences: Vec<FenceNumber>,
 }
 
@@ -51,7 +51,7 @@ enum LeaseWriteOutcome {
 }
 
 impl OwnLeaseState {
-    /// Whether it is due; then it has begun.
+    /// Starts `renewal` if a renewal is due, and returns whether it was started.
     pub fn begin(&mut self, renewal: &Renewal, now: Millis) -> bool {
         let is_due = self.last.as_ref().is_none_or(|last| {
             let waited = now.saturating_sub(last.began);
@@ -104,7 +104,7 @@ impl OwnLeaseState {
         self.fences.contains(&fence)
     }
 
-    /// `began` is the keeper's start.
+    /// Returns the lease's health. `keeper_started_at` is the keeper's start time.
     pub fn state(&self, policy: &KeeperPolicy, began: Millis, now: Millis) -> LeaseState {
         let age = now.saturating_sub(self.renewed.unwrap_or(began));
         let is_gone = if self.was_renewed() { !self.vouches(now) } else { age >= policy.lease_ms };
@@ -120,7 +120,8 @@ impl OwnLeaseState {
     }
 }
 
-/// When a lease lapses, and when it ends. One that is withdrawn does neither.
+/// Returns the times at which the keeper treats a lease as lapsed and at which it expires. A
+/// withdrawn lease does neither.
 fn term(renewal: &Renewal, began: Millis) -> (Millis, Millis) {
     renewal.lease_ms.map_or((Millis::MAX, Millis::MAX), |lease_ms| {
         let ends = began.saturating_add(lease_ms);

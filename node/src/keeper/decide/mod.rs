@@ -9,8 +9,8 @@
 //!      └──────────────────────────────────────────► killed ─ exited ─► the fence is applied
 //! ```
 //!
-//! The caller reports events with [`Keeper::hear`] and [`Keeper::renewed`]. Several times a second
-//! it calls [`Keeper::renewals`] and then [`Keeper::decide`].
+//! The caller reports events with [`Keeper::record_heartbeat`] and [`Keeper::renewed`]. Several
+//! times a second it calls [`Keeper::renewals`] and then [`Keeper::decide`].
 //!
 //! Guarantees:
 //! - An exactly-one run does not execute once a witness could report the lease of one of its disks
@@ -36,21 +36,23 @@ use std::collections::BTreeMap;
 #[doc(hidden)]
 pub use crate::compat::in_keeper_decide::*;
 
-/// A killed process that is still there after so long is stuck.
+/// A process that still exists this long after it was killed is considered stuck.
 const KILL_TIMEOUT: Millis = 30_000;
-/// For so long a keeper that leaves waits for a lease that would thaw a run, and for a killed one to go.
+/// How long a stopping keeper waits for a lease renewal that would thaw a run, and for a killed run
+/// to exit.
 const LEAVE_TIMEOUT: Millis = 2_000;
-/// A fenced at-least-one that is due to be killed is left to the node for this long. It may have overlapped
-/// with its successor, and the cell records the overlap only if the node ends the run. The keeper cannot rule
-/// an overlap out: the cell may have given the run up by timer before the fence reached any datastore.
+/// How long the node gets to stop a fenced at-least-one run before the keeper kills it. The run may
+/// have overlapped with its successor, and the cell records the overlap only if the node ends the
+/// run. The keeper cannot rule out an overlap: the cell may have restarted the run after a timeout,
+/// before the fence reached any datastore.
 const NODE_TIMEOUT: Millis = 1_500;
-/// An older survey may miss runs.
+/// Maximum age of a trusted survey. An older survey may miss runs.
 const SURVEY_AGE_MAX: Millis = 2_000;
 
 /// The keeper's configuration for its decisions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeeperPolicy {
-    /// How long leases last, until the node says otherwise.
+    /// Lease duration, used until the node sends another value.
     pub lease_ms: Millis,
     pub slow_after_ms: Millis,
     pub node_silent_after_ms: Millis,
@@ -62,10 +64,10 @@ pub struct RunId {
     pub epoch: Epoch,
 }
 
-/// All runs of the host.
+/// A survey of all runs on the host.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RunSurvey {
-    /// Nothing in it was found out before.
+    /// Start time of the survey. No observation in it is older.
     pub began: Millis,
     pub runs: Vec<SurveyedRun>,
 }
@@ -75,32 +77,33 @@ pub struct RunSurvey {
 pub struct SurveyedRun {
     pub id: RunId,
     pub promise: Promise,
-    /// Where its disks lie, by position among the keeper's datastores.
+    /// Indexes, among the keeper's datastores, of the datastores that hold the run's disks.
     pub datastores: Vec<usize>,
     pub activity: Activity,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Activity {
-    /// It has no process, and gets none without a look for fences.
+    /// The run has no process, and cannot get one without passing the fence check.
     Absent,
-    /// It has no process, and may get one at any moment.
+    /// The run has no process yet, but may get one at any moment.
     Launching,
     Executing,
-    /// No thread of it does anything.
+    /// All threads of the run's process are stopped.
     Frozen,
 }
 
-/// To be written on one datastore; then its fences are to be read, and [`Keeper::renewed`] told.
+/// A lease to write on one datastore. The caller then reads that datastore's fences and calls
+/// [`Keeper::renewed`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Renewal {
     pub datastore: usize,
-    /// `None` withdraws the lease, so that nobody can see it end.
+    /// Lease duration. `None` withdraws the lease, so that no witness can see it expire.
     pub lease_ms: Option<Millis>,
     pub standing: HostConnectivity,
-    /// Newest first.
+    /// Applied fences, newest first.
     pub obeyed: Vec<FenceNumber>,
-    /// Fences that are of no more use, and to be deleted there.
+    /// Fences that are obsolete and should be deleted from the datastore.
     pub spent: Vec<FenceNumber>,
 }
 
@@ -127,14 +130,14 @@ impl KeeperStep {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeeperDecision {
     pub steps: Vec<(RunId, KeeperStep)>,
-    /// What the node is to stop, with what is left of its grace.
+    /// Runs that the node should stop, each with its remaining grace period.
     pub stops: Vec<FencedRun>,
     /// The fences that are newly applied.
     pub obeyed: Vec<FenceNumber>,
-    /// A watchdog is to reset the host by then, unless a later decision says otherwise. If that is past, it is
-    /// not fed.
+    /// Deadline at which a watchdog should reset the host, unless a later decision extends it. The
+    /// watchdog is not fed once the deadline has passed.
     pub reset_at: Millis,
-    /// The keeper leaves, and may end after these steps.
+    /// The keeper is stopping and may exit after these steps.
     pub over: bool,
 }
 
@@ -144,9 +147,10 @@ pub struct Keeper {
     began: Millis,
     tenures: Vec<OwnLeaseState>,
     obedience: FenceTracker,
-    /// What the node said last, and when; the keeper's start if never.
+    /// The node's last reported connectivity and the time of that report. Initially the keeper's
+    /// start time.
     node: (HostConnectivity, Millis),
-    /// `None` before the first survey.
+    /// The restraint on each run. `None` before the first survey.
     holds: Option<BTreeMap<RunId, RunRestraint>>,
     leaves_since: Option<Millis>,
 }
@@ -172,13 +176,14 @@ impl Keeper {
         }
     }
 
-    /// The node lives.
+    /// Records a heartbeat from the node.
     pub fn hear(&mut self, standing: HostConnectivity, lease_ms: Option<Millis>, now: Millis) {
         self.node = (standing, now);
         self.policy.lease_ms = lease_ms.unwrap_or(self.policy.lease_ms);
     }
 
-    /// Those that begin now; none on a datastore whose last one has not come to its end.
+    /// Returns the renewals to start at `now`. Skips any datastore whose previous renewal is still
+    /// in progress.
     pub fn renewals(&mut self, now: Millis) -> Vec<Renewal> {
         let standing = match self.node(now) {
             NodeState::Alive => self.node.0,
@@ -198,8 +203,8 @@ impl Keeper {
         renewals
     }
 
-    /// A renewal has come to its end. `fences` are all that were there after the lease was written; `None` if
-    /// either failed.
+    /// Records the end of a renewal. `fences` are all fences found after the lease was written, or
+    /// `None` if the write or the read failed.
     pub fn renewed(&mut self, datastore: usize, fences: Option<&[Fence]>, now: Millis) {
         let Some(tenure) = self.tenures.get_mut(datastore) else { return };
         // A witness may have seen the lease expire, even if no keeper was running to freeze the
@@ -213,13 +218,15 @@ impl Keeper {
         self.obedience.retain(|number| tenures.iter().any(|tenure| tenure.has(number)));
     }
 
-    /// The keeper is to end. Leases that exactly-one runs depend on are withdrawn, so that these can go on
-    /// without it; a run whose lease can be neither kept nor withdrawn is killed, for nobody would thaw it.
+    /// Starts the keeper's shutdown. Leases that exactly-one runs depend on are withdrawn, so that
+    /// those runs can continue without a keeper. A run whose lease can be neither renewed nor
+    /// withdrawn is killed, because it would never be thawed.
     pub fn leave(&mut self, now: Millis) {
         self.leaves_since.get_or_insert(now);
     }
 
-    /// `survey` is the newest; it may be the same as before.
+    /// Decides the actions for one round. `survey` is the latest survey, and may be unchanged since
+    /// the last call.
     pub fn decide(&mut self, survey: &RunSurvey, now: Millis) -> KeeperDecision {
         let mut decision = KeeperDecision {
             obeyed: self.obedience.confirm(survey, now),
@@ -231,7 +238,7 @@ impl Keeper {
             let held = self.tenures.iter().filter(|tenure| tenure.was_renewed());
             decision.reset_at = held.map(OwnLeaseState::ends).fold(decision.reset_at, Millis::min);
         }
-        // An earlier keeper may have frozen any of them.
+        // A previous keeper may have frozen any exactly-one run.
         let before = self.holds.take().unwrap_or_else(|| {
             let inherited = survey.runs.iter().filter(|run| run.promise == Promise::ExactlyOne);
             inherited.map(|run| (run.id, RunRestraint::Frozen { since: now })).collect()
@@ -252,7 +259,7 @@ impl Keeper {
         decision
     }
 
-    /// By position.
+    /// Returns the state of each datastore's lease, in index order.
     pub fn leases(&self, now: Millis) -> impl Iterator<Item = LeaseState> {
         self.tenures.iter().map(move |tenure| tenure.state(&self.policy, self.began, now))
     }
@@ -262,7 +269,7 @@ impl Keeper {
         if silent { NodeState::Silent } else { NodeState::Alive }
     }
 
-    /// Adds to `decision` what one run needs; answers how it is held from now on.
+    /// Adds the actions for one run to `decision`, and returns the run's new restraint.
     fn attend(
         &self,
         run: &SurveyedRun,
