@@ -25,7 +25,8 @@ struct UsageSample {
     runs: BTreeMap<RunId, ProcessUsage>,
 }
 
-/// Measures for as long as the agent runs, so that a new leader need not wait for a second measurement.
+/// Measures usage for as long as the agent runs, even without a leader, so that a new leader need
+/// not wait for a second sample.
 pub async fn run(
     contact: watch::Receiver<LeaderContact>,
     agent: Mailbox<ListRuns>,

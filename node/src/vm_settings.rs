@@ -20,8 +20,8 @@ pub struct VmSettings {
     pub order: RunOrder,
     /// `<datastore>/containers/<id>`.
     pub directory: PathBuf,
-    /// That of a container VM whose disk is served and whose process is not run; then `directory` is
-    /// this run's own.
+    /// For an inspection VM, the directory of the container VM whose disk it serves without running
+    /// its process. `directory` is then the inspection's own directory.
     #[serde(default)]
     pub visits: Option<PathBuf>,
     /// The image's base disk, on any datastore that the host reaches.
@@ -33,10 +33,10 @@ pub struct VmSettings {
 }
 
 impl VmSettings {
-    /// What the hypervisor is told.
+    /// Builds the launch plan for the hypervisor.
     pub fn plan(&self) -> LaunchPlan {
         let spec = &self.order.spec;
-        // `<datastore>/containers/<id>`: two levels up.
+        // The datastore is two levels above `<datastore>/containers/<id>`.
         let home = self.visits.as_ref().unwrap_or(&self.directory);
         let datastore = home.parent().and_then(|path| path.parent());
         LaunchPlan {
@@ -66,7 +66,7 @@ pub(crate) fn settings_path(run_directory: &Path) -> PathBuf {
     run_directory.join(SETTINGS_FILE)
 }
 
-/// Of one run; `None` before they are saved. Blocks.
+/// Reads a run's settings. Returns `None` if they have not been saved yet. Blocks.
 pub(crate) fn read_settings(run_directory: &Path) -> io::Result<Option<VmSettings>> {
     FORMAT.read(&settings_path(run_directory))
 }

@@ -31,7 +31,7 @@ pub async fn serve(
     ask: VolumeStreamRequest,
 ) -> Result<(), StreamRefusal> {
     match (ask, reach(around, datastore)) {
-        // It may need another datastore, or none.
+        // A job resolves its own datastores: it may need a different datastore, or none.
         (VolumeStreamRequest::Work { volume, holder }, _) => {
             work(link, around, *volume, holder).await
         }
@@ -81,7 +81,7 @@ pub async fn ask_nfs_server(link: Link, server: Ipv4Addr) -> Result<(), StreamRe
     Ok(())
 }
 
-/// Until it is done; where the client leaves, until all is in order again.
+/// Runs a volume job to completion. If the client disconnects, waits until the job has cleaned up.
 async fn work(
     link: Link,
     around: &StreamContext,
@@ -110,7 +110,7 @@ async fn work(
         }
     };
     let leaving = async {
-        // Nothing more is to come: whatever this answers, the client left.
+        // No further message is expected, so any result means that the client has disconnected.
         let _ = receiver.receive::<ToNode>().await;
         leave.send_replace(true);
         std::future::pending::<Infallible>().await
@@ -149,7 +149,7 @@ async fn find(
                 }
                 volume.snapshots = snapshots;
             }
-            // The volume's next job tells them.
+            // The report of the volume's next job will include the snapshots.
             Err(error) => tracing::warn!(volume = %volume.id, %error,
                 "cannot list the snapshots of a volume"),
         }
@@ -157,7 +157,7 @@ async fn find(
     Ok(codec::encode(&found))
 }
 
-/// What the work answers, if that is anything, and that it is done.
+/// Runs `work` and sends its output, if any, followed by the end of the stream.
 async fn send_result(link: Link, work: impl Future<Output = io::Result<Vec<u8>>>) {
     let (mut sender, _receiver) = link.split();
     let told = async {

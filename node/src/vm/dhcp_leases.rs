@@ -21,29 +21,30 @@ struct NicLease {
 }
 
 impl NicLeases {
-    /// What a guest has that an earlier node set up: it has renewed its addresses itself.
+    /// Builds the leases of a guest that an earlier node process set up. That guest has been
+    /// renewing its addresses itself.
     pub fn of_running(attachments: &Attachments) -> NicLeases {
         let known = attachments.nics.iter().filter(|nic| is_leased(nic) && has_address(nic));
         let lease = GuestLease { server: Ipv4Addr::UNSPECIFIED, seconds: 0 };
         NicLeases(known.map(|nic| (key(nic), NicLease { address: nic.address, lease })).collect())
     }
 
-    /// Forgets what belongs to none of these NICs.
+    /// Removes the leases that belong to none of these NICs.
     pub fn keep(&mut self, attachments: &Attachments) {
         self.0.retain(|known, _| attachments.nics.iter().any(|nic| key(nic) == *known));
     }
 
-    /// NICs that wait for a server to give them an address.
+    /// Returns the NICs that still need a DHCP lease.
     pub fn missing<'a>(&self, attachments: &'a Attachments) -> Vec<&'a Nic> {
         attachments.nics.iter().filter(|nic| self.lacks(nic)).collect()
     }
 
-    /// Whether its guest cannot use it yet.
+    /// Returns whether the NIC still needs a DHCP lease, without which the guest cannot use it.
     pub fn lacks(&self, nic: &Nic) -> bool {
         is_leased(nic) && !self.0.contains_key(&key(nic))
     }
 
-    /// Takes what a server gave the NIC; `false` if its network cannot have that address.
+    /// Stores a lease for the NIC. Returns `false` if the address is not valid for its network.
     pub fn add(&mut self, nic: &Nic, address: Ipv4Addr, lease: GuestLease) -> bool {
         let can_be = nic.found.as_deref().is_some_and(|network| {
             network.subnet.addresses().contains(&address.to_bits()) && address != network.gateway
@@ -54,12 +55,12 @@ impl NicLeases {
         can_be
     }
 
-    /// For how long the NIC has its address; `None` for ever.
+    /// Returns the NIC's lease, or `None` if its address is static.
     pub fn of(&self, nic: &Nic) -> Option<GuestLease> {
         self.0.get(&key(nic)).map(|lent| lent.lease)
     }
 
-    /// The same NICs with the addresses that they have.
+    /// Returns a copy of `attachments` with the leased addresses filled in.
     pub fn fill(&self, attachments: &Attachments) -> Attachments {
         let mut filled = attachments.clone();
         for nic in &mut filled.nics {
@@ -71,7 +72,7 @@ impl NicLeases {
     }
 }
 
-/// Whether it is on a network whose servers give addresses.
+/// Returns whether the NIC is on an external network that uses DHCP.
 fn is_leased(nic: &Nic) -> bool {
     let outer = nic.found.as_deref().and_then(|network| network.outer.as_ref());
     outer.is_some_and(|outer| outer.dhcp)

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 const INSPECTED_FILE: &str = "visited";
 const WANTED_FILE: &str = "wanted";
-/// Between two words of one who is in.
+/// Interval at which an inspecting host refreshes its marker.
 pub const REFRESH_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The marker of an inspection in progress.
@@ -29,9 +29,11 @@ pub struct InspectionMarker {
 }
 
 impl InspectionMarker {
-    /// `home` is the container VM's directory. Blocks, as does all that follows.
+    /// Starts an inspection. `home` is the container VM's directory. This and all other methods
+    /// here block.
     pub fn begin(home: &Path) -> InspectionMarker {
-        // Left by one that died while it waited: who is let in now is so because nothing runs.
+        // An inspection starts only when nothing runs, so any existing claim is from a host that
+        // died while waiting.
         let _ = fs::remove_file(home.join(WANTED_FILE));
         InspectionMarker {
             home: home.to_owned(),
@@ -40,7 +42,7 @@ impl InspectionMarker {
         }
     }
 
-    /// Says that it is there; answers whether the disk is wanted.
+    /// Refreshes the marker. Returns whether another host has claimed the disk.
     pub fn beat(&mut self) -> bool {
         self.beats += 1;
         // If the write fails, a waiting host assumes that the inspection is gone and relies on its
@@ -53,7 +55,7 @@ impl InspectionMarker {
 
 impl Drop for InspectionMarker {
     fn drop(&mut self) {
-        // One that stays says nothing new, which is as good.
+        // A leftover marker is harmless, because it stops changing.
         let _ = fs::remove_file(self.home.join(INSPECTED_FILE));
     }
 }
@@ -69,9 +71,10 @@ impl DiskClaim {
         DiskClaim { home: home.to_owned(), heard: None }
     }
 
-    /// Says that it waits; answers whether one who is in was heard of since the last time.
+    /// Writes the claim. Returns whether an inspection has refreshed its marker since the previous
+    /// call.
     pub fn press(&mut self) -> bool {
-        // Without it the other leaves in its own time.
+        // If the write fails, the inspection just ends at its normal time.
         let _ = fs::write(self.home.join(WANTED_FILE), "");
         let word = read_bounded(&self.home.join(INSPECTED_FILE)).ok();
         let news = word.is_some() && word != self.heard;

@@ -18,10 +18,11 @@ use bytes::Bytes;
 use std::collections::BTreeMap;
 use tokio::sync::{mpsc, oneshot, watch};
 
-/// More than an honest agent can say within its credit.
+/// Queue capacity per exec. Exceeds the number of messages that a well-behaved agent can send
+/// within its credit.
 const MESSAGES: usize = 2 * (OUTPUT_WINDOW / output_cost(0)) as usize;
 
-/// One process beside the main one, from its start.
+/// An additional process in the container, from its start.
 #[derive(Debug)]
 pub struct Exec {
     pub handle: ExecHandle,
@@ -29,7 +30,7 @@ pub struct Exec {
     pub heard: ExecEvents,
 }
 
-/// Says something to it.
+/// A handle for sending messages to an exec.
 #[derive(Clone, Debug)]
 pub struct ExecHandle {
     number: u32,
@@ -37,7 +38,7 @@ pub struct ExecHandle {
     standing: watch::Receiver<ExecStatus>,
 }
 
-/// Its input.
+/// The stdin of an exec.
 #[derive(Debug)]
 pub struct ExecStdin {
     handle: ExecHandle,
@@ -50,20 +51,21 @@ pub struct ExecStdin {
 pub struct ExecEvents {
     handle: ExecHandle,
     said: mpsc::Receiver<FromExec>,
-    /// Cost of the output that was taken, and the credit that was given.
+    /// Total cost of the output consumed so far. `granted` is the total credit given to the agent.
     taken: u64,
     given: u64,
     is_cut: bool,
 }
 
 impl VmHandle {
-    /// Starts what the agent does itself, or a process beside the main one that does not follow the run to another
-    /// host: `start` says which.
+    /// Starts a guest operation, or an exec that does not follow the run in a migration. `start`
+    /// selects which.
     pub async fn exec(&self, start: ToExec) -> Result<Exec, VmError> {
         self.exec_as(None, start, |_| ()).await
     }
 
-    /// One that has a name follows. Its handle is `shown` before the agent can hear of it.
+    /// Starts an exec. An exec with a `name` follows the run in a migration. `on_handle` receives
+    /// the handle before the request is sent to the agent.
     pub async fn exec_as(
         &self,
         name: Option<ExecId>,
@@ -80,16 +82,17 @@ impl VmHandle {
         }
     }
 
-    /// Those that came along in this migration, each from where the host before had heard it. Answered once, and not
-    /// if the run did not come by it.
+    /// Returns the execs that arrived in this migration, each resuming where the source host
+    /// stopped. Returns `None` on a second call, or if the run did not arrive through this
+    /// migration.
     pub async fn arrivals(&self, number: MigrationNumber) -> Option<BTreeMap<ExecId, Exec>> {
         let arrivals = self.ask(|answer| GuestLinkRequest::Arrivals(number, answer)).await.ok()?;
         let named = |ends: ExecReceivers| Some((ends.from.exec?, Exec::of(ends, &self.requests)));
         Some(arrivals.into_iter().filter_map(named).collect())
     }
 
-    /// The host that has the run, if that has left without what was done here until now. Waits while its guest is
-    /// halted for a migration.
+    /// Returns the run's new host if the run has migrated without this host's latest requests.
+    /// Waits while the guest is paused for a migration.
     pub async fn left_for(&self) -> Option<HostId> {
         if self.whereabouts() == RunOwner::Here {
             return None;
@@ -107,7 +110,7 @@ async fn send_exactly_once(
     requests.send(GuestLinkRequest::Sure(sure, taken)).await.map_err(|_| VmError::Ended)?;
     let is_taken = tokio::select! {
         answer = &mut was_taken => answer.is_ok(),
-        // What is sent just as the link ends may lie there unanswered.
+        // A request sent just as the link closes may stay in the queue unanswered.
         () = requests.closed() => was_taken.try_recv().is_ok(),
     };
     is_taken.then_some(()).ok_or(VmError::Ended)
@@ -127,22 +130,23 @@ impl Exec {
 }
 
 impl ExecHandle {
-    /// It may be lost if the run moves.
+    /// Sends a message to the exec. The message may be lost if the run migrates.
     pub async fn say(&self, say: ToExec) -> Result<(), VmError> {
         let message = HostToGuest::Exec { exec: self.number, say };
         self.requests.send(GuestLinkRequest::Say(message)).await.map_err(|_| VmError::Ended)
     }
 
-    /// As the agent has said, though its output may not have been read so far.
+    /// Returns the status that the agent last reported, which may be ahead of the output read so
+    /// far.
     pub fn standing(&self) -> ExecStatus {
         *self.standing.borrow()
     }
 }
 
 impl ExecStdin {
-    /// Answers once the bytes are on their way, and leaves in `rest` those that are not. A piece waits until there is
-    /// credit for all of it: a part would cost the guest as much, and an agent that has taken half of its window gives
-    /// credit for several.
+    /// Returns once the bytes are queued for delivery, and leaves any undelivered bytes in `rest`.
+    /// Each chunk waits for credit for its full length: a partial chunk would cost the guest as
+    /// much, and an agent that has consumed half its window grants credit for several chunks.
     pub async fn write(&mut self, rest: &mut Bytes) -> Result<(), VmError> {
         while !rest.is_empty() {
             let count = rest.len().min(STDIN_DATA_MAX);
@@ -164,11 +168,12 @@ impl ExecStdin {
 }
 
 impl ExecEvents {
-    /// The next word, `None` once the machine is gone. Taking output lets more of it come.
+    /// Returns the next message, or `None` once the VM is gone. Consuming output grants the agent
+    /// more credit.
     pub async fn next(&mut self) -> Option<FromExec> {
         if self.taken + OUTPUT_WINDOW >= self.given + OUTPUT_WINDOW / 2 {
             self.given = self.taken + OUTPUT_WINDOW;
-            // Of one that is gone, what it said last is still to be heard.
+            // Ignore the error: if the VM is gone, its last messages must still be delivered.
             let _ = self.handle.say(ToExec::OutputCredit { upto: self.given }).await;
         }
         let said = self.said.recv().await;
@@ -180,7 +185,7 @@ impl ExecEvents {
         Some(said)
     }
 
-    /// Whether the last that was heard is that the machine is gone.
+    /// Returns whether the last call of `next` found that the VM is gone.
     pub fn is_cut(&self) -> bool {
         self.is_cut
     }
@@ -198,7 +203,7 @@ pub struct ExecSink {
 /// The receiving side for the messages about one exec.
 #[derive(Debug)]
 pub struct ExecReceivers {
-    /// How far it had come before.
+    /// The channel state from which this exec starts or resumes.
     pub from: ExecChannelState,
     pub said: mpsc::Receiver<FromExec>,
     stdin_upto: watch::Receiver<u64>,
@@ -206,7 +211,7 @@ pub struct ExecReceivers {
 }
 
 impl ExecSink {
-    /// Of one that is not started yet.
+    /// Creates both ends for an exec that has not been started.
     pub fn new(number: u32, exec: Option<ExecId>) -> (ExecSink, ExecReceivers) {
         let (stdin_upto, output_upto) = (STDIN_WINDOW, OUTPUT_WINDOW);
         ExecSink::of(ExecChannelState {
@@ -218,7 +223,8 @@ impl ExecSink {
         })
     }
 
-    /// That it has started is said again.
+    /// Creates both ends from a saved channel state. Repeats the `Started` message if the process
+    /// has started.
     pub fn of(conversation: ExecChannelState) -> (ExecSink, ExecReceivers) {
         let (tell, said) = mpsc::channel(MESSAGES);
         let (credit, stdin_upto) = watch::channel(conversation.stdin_upto);
@@ -231,7 +237,7 @@ impl ExecSink {
         (listener, ExecReceivers { from: conversation, said, stdin_upto, standing })
     }
 
-    /// Whether there is more to hear.
+    /// Delivers a message from the agent. Returns whether more messages are expected.
     fn hear(&mut self, said: FromExec) -> bool {
         let conversation = &mut self.conversation;
         let code = match &said {
@@ -265,14 +271,14 @@ impl ExecSink {
 pub struct ExecSinks(BTreeMap<u32, ExecSink>);
 
 impl ExecSinks {
-    /// Answers its number.
+    /// Adds a sink and returns its exec number.
     pub fn add(&mut self, listener: ExecSink) -> u32 {
         let number = listener.conversation.number;
         self.0.insert(number, listener);
         number
     }
 
-    /// Notes what is said to the agent.
+    /// Updates the flow control counters for a message sent to the agent.
     pub fn said(&mut self, exec: u32, say: &ToExec) {
         let Some(ExecSink { conversation, .. }) = self.0.get_mut(&exec) else { return };
         if let ToExec::OutputCredit { upto } = say {
@@ -282,7 +288,8 @@ impl ExecSinks {
         }
     }
 
-    /// Passes on what the agent said. One that nobody knows was started by an earlier node.
+    /// Routes a message from the agent to its exec. Ignores unknown execs, which an earlier node
+    /// process started.
     pub fn hear(&mut self, exec: u32, said: FromExec) {
         if self.0.get_mut(&exec).is_some_and(|listener| !listener.hear(said)) {
             self.0.remove(&exec);
@@ -331,7 +338,7 @@ mod tests {
                 };
                 assert_eq!(bytes.len(), STDIN_DATA_MAX);
                 taken.send(()).unwrap();
-                // It may send the next.
+                // Let the writer send the next chunk.
                 tokio::task::yield_now().await;
             }
         };

@@ -10,7 +10,7 @@ use berth_model::network::NameServers;
 use berth_model::{Attachments, Bytes, Network};
 use std::net::{IpAddr, Ipv4Addr};
 
-/// Addresses of QEMU's user-mode network, the same in every container VM.
+/// Addresses of QEMU's user-mode network, identical in every container VM.
 const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 0, 2, 15);
 const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 0, 2, 2);
 const DNS: Ipv4Addr = Ipv4Addr::new(10, 0, 2, 3);
@@ -26,7 +26,8 @@ pub fn guest_spec(settings: &VmSettings, log_limit: Bytes) -> GuestSpec {
         delta_serial: DELTA_SERIAL.to_owned(),
         process: process(spec),
         network: match &spec.network {
-            // Said apart, for it changes while the container runs.
+            // NICs are sent in a separate message, because they can change while the container
+            // runs.
             NetworkMode::None | NetworkMode::Attached(_) => None,
             NetworkMode::Egress => Some(network(spec, settings.plan().mac())),
         },
@@ -40,7 +41,7 @@ pub fn guest_spec(settings: &VmSettings, log_limit: Bytes) -> GuestSpec {
     }
 }
 
-/// Without NICs that wait for a server to give them an address.
+/// Builds the guest's NIC configuration, omitting NICs that still need a DHCP lease.
 pub fn guest_nics(
     spec: &ContainerSpec,
     attachments: &Attachments,
@@ -74,8 +75,9 @@ pub fn guest_nics(
     }
 }
 
-/// Where neighbours have names, each is asked for as it is before search domains are tried, as with
-/// Docker: else their servers decide whether a neighbour is found.
+/// Returns the resolver options. On networks with container names, adds `ndots:0` as Docker does,
+/// so that a name is tried as is before the search domains. Otherwise the search domains' servers
+/// would decide whether a container is found.
 fn dns_options(spec: &ContainerSpec, attachments: &Attachments) -> Vec<String> {
     let mut options = spec.confinement().dns_options.clone();
     let mut networks = attachments.nics.iter().filter_map(|nic| nic.found.as_deref());
@@ -105,7 +107,8 @@ fn name_servers(spec: &ContainerSpec, attachments: &Attachments) -> Vec<IpAddr> 
     networks().filter_map(|network| network.outer.as_ref()).flat_map(|it| it.dns.clone()).collect()
 }
 
-/// What is no address cannot be asked; the API refuses it.
+/// Returns the configured DNS servers. Skips entries that are not IP addresses, which the API
+/// already rejects.
 fn named_servers(spec: &ContainerSpec) -> Vec<IpAddr> {
     spec.dns.iter().filter_map(|dns| dns.parse().ok()).collect()
 }

@@ -16,15 +16,17 @@ use std::convert::Infallible;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// For so long processes stay halted without a word of this node.
+/// Time after which the guest thaws by itself unless this node renews the freeze, in seconds.
 const SECONDS: u16 = 9;
-/// Between two words.
+/// Interval between renewals of a freeze.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(3);
-/// A guest writes out all that it has before a volume stands still: gigabytes, perhaps, to a slow datastore.
+/// Timeout for freezing a volume. The guest first flushes its cache, which may mean gigabytes to a
+/// slow datastore.
 const FREEZE_LIMIT: Duration = Duration::from_secs(60);
 
 impl VmHandle {
-    /// Does `work` while the container's processes are halted. It is not begun where they cannot be.
+    /// Runs `work` while the container's processes are frozen. If they cannot be frozen, `work`
+    /// does not run.
     pub async fn halted<T>(&self, work: impl Future<Output = T>) -> Result<T, VmError> {
         self.halts.fetch_add(1, Ordering::Relaxed);
         let halted = async {
@@ -39,13 +41,14 @@ impl VmHandle {
             },
         };
         if self.halts.fetch_sub(1, Ordering::Relaxed) == 1 {
-            // One that has ended is not halted any more.
+            // Ignore the error: a container that has ended needs no thaw.
             let _ = self.halt(0).await;
         }
         done
     }
 
-    /// Does `work` while nothing is written to the volume. It is not begun where the guest cannot see to that.
+    /// Runs `work` while the volume's file system is frozen. If the guest cannot freeze it, `work`
+    /// does not run.
     pub async fn with_frozen<T>(
         &self,
         volume: VolumeId,
@@ -58,7 +61,7 @@ impl VmHandle {
                 never = self.keep_frozen(volume) => match never {},
             },
         };
-        // Of a machine that has ended nothing is written any more.
+        // Ignore the error: a VM that has stopped needs no thaw.
         let _ = self.freeze_volume(volume, 0).await;
         done
     }
@@ -78,7 +81,7 @@ impl VmHandle {
         still.unwrap_or(Err(VmError::StillWrites))
     }
 
-    /// For at most so many seconds; zero lets writes go on.
+    /// Freezes the volume for at most `seconds`. Zero thaws it.
     async fn freeze_volume(&self, volume: VolumeId, seconds: u16) -> Result<(), VmError> {
         self.runs()?;
         let ask = |answer| GuestLinkRequest::FreezeVolume { volume, seconds, answer };
@@ -86,7 +89,7 @@ impl VmHandle {
         if frozen == (seconds > 0) { Ok(()) } else { Err(VmError::NotFrozen) }
     }
 
-    /// As [`Self::keep_halted`].
+    /// Renews the volume's freeze and never returns, like [`Self::keep_halted`].
     async fn keep_frozen(&self, volume: VolumeId) -> Infallible {
         loop {
             tokio::time::sleep(REFRESH_INTERVAL).await;
@@ -96,7 +99,7 @@ impl VmHandle {
         }
     }
 
-    /// For at most so many seconds; zero lets them go on.
+    /// Freezes the processes for at most `seconds`. Zero thaws them.
     async fn halt(&self, seconds: u16) -> Result<(), VmError> {
         self.runs()?;
         self.request(GuestLinkRequest::Say(HostToGuest::Halt { seconds })).await

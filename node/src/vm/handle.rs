@@ -21,13 +21,13 @@ use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 
-/// An agent that lives answers within milliseconds.
+/// Timeout for a request to the guest agent. A healthy agent responds within milliseconds.
 const ANSWER_LIMIT: Duration = Duration::from_secs(10);
 
 /// The current phase of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum VmPhase {
-    /// What an earlier node left is looked for.
+    /// The node is determining the state that a previous node process left.
     Adopting,
     Preparing,
     Launching,
@@ -36,14 +36,14 @@ pub enum VmPhase {
     Running {
         started_at: Timestamp,
     },
-    /// The process ended or never will have run; what is left is brought to its end.
+    /// The process has exited or will never start, and the VM is being shut down and cleaned up.
     Ending,
-    /// The terminal fact was told and nothing is left on the host.
+    /// The terminal fact has been reported, and nothing of the run remains on the host.
     Ended,
 }
 
 impl VmPhase {
-    /// As metrics name it; `None` once it is over.
+    /// Returns the phase's metric label, or `None` for an ended run.
     pub const fn name(self) -> Option<&'static str> {
         match self {
             VmPhase::Adopting => Some("adopting"),
@@ -82,18 +82,18 @@ pub enum VmError {
 /// The latest orders for a run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct RunOrders {
-    /// Others than it was started with.
+    /// New resource limits, if they have changed since the start.
     pub limits: Option<Limits>,
-    /// As `limits`.
+    /// New CPU shares, if they have changed since the start.
     pub shares: Option<Shares>,
-    /// As `limits`.
+    /// Volumes with new sizes, if they have changed since the start.
     pub volumes: Option<Vec<VolumeDisk>>,
-    /// As `limits`.
+    /// New network attachments, if they have changed since the start.
     pub attachments: Option<Attachments>,
-    /// Nothing was said of it yet.
+    /// Whether the container should be paused. `None` until the first such order.
     pub frozen: Option<bool>,
     pub migration: Option<MigrationDirective>,
-    /// Whether the cell has the run on this host, once that has said anything of it.
+    /// Whether the cell assigns the run to this host. `None` until an assignment shows it.
     pub is_ours: Option<bool>,
     pub stop: Option<StopOrder>,
     pub kill: bool,
@@ -108,14 +108,14 @@ pub struct VmHandle {
     pub(super) phase: watch::Receiver<VmPhase>,
     pub(super) whereabouts: watch::Receiver<RunOwner>,
     pub(super) frozen: watch::Receiver<bool>,
-    /// Networks that its guest has NICs on; `None` until it says so to this node.
+    /// Networks on which the guest has NICs. `None` until the guest reports them to this node.
     pub(super) attached: watch::Receiver<Option<BTreeSet<NetworkId>>>,
-    /// How many have its processes halted, see `halt`.
+    /// Number of callers that currently keep the processes frozen. See the `halt` module.
     pub(super) halts: Arc<AtomicUsize>,
     pub(super) health: watch::Receiver<HealthReport>,
     pub(super) machine: watch::Receiver<Option<Arc<dyn RunningVm>>>,
     pub(super) readers: Readers,
-    /// An earlier node started it.
+    /// Whether an earlier node process started the run.
     pub(super) adopted: bool,
     pub(super) facts: VmFacts,
 }
@@ -132,20 +132,21 @@ impl std::fmt::Debug for VmHandle {
 }
 
 impl VmHandle {
-    /// Signal, grace, SIGKILL, power: see `lifecycle`.
+    /// Stops the run: sends the signal, then SIGKILL after the grace period, then powers off. See
+    /// `lifecycle`.
     pub fn stop(&self, order: StopOrder) {
         self.wishes.send_modify(|wishes| wishes.stop = Some(order));
     }
 
-    /// Halts the container's processes, or lets them go on.
+    /// Pauses or resumes the container's processes.
     pub fn freeze(&self, frozen: bool) {
         self.wishes.send_modify(|wishes| wishes.frozen = Some(frozen));
     }
 
-    /// The container may use so much from now on. Repeating it is harmless.
+    /// Sets the container's resource limits. Idempotent.
     pub fn limit(&self, limits: Limits) {
         self.wishes.send_if_modified(|wishes| {
-            // What an earlier node told it last is not known.
+            // For an adopted run, the limits that the previous node process last set are unknown.
             let first = (!self.adopted).then(|| self.settings.order.spec.limits());
             if wishes.limits.as_ref().or(first.as_ref()) == Some(&limits) {
                 return false;
@@ -155,7 +156,7 @@ impl VmHandle {
         });
     }
 
-    /// Its machine weighs so much among others from now on. Repeating it is harmless.
+    /// Sets the VM's CPU shares. Idempotent.
     pub fn weigh(&self, shares: Shares) {
         self.wishes.send_if_modified(|wishes| {
             let first = (!self.adopted).then_some(self.settings.order.spec.demand.shares);
@@ -167,8 +168,8 @@ impl VmHandle {
         });
     }
 
-    /// Its volumes are so large from now on; nothing else of them changes while it runs. Repeating it is
-    /// harmless.
+    /// Sets the sizes of the run's volumes, which are their only property that can change during a
+    /// run. Idempotent.
     pub fn grow(&self, volumes: Vec<VolumeDisk>) {
         let size = |disk: &VolumeDisk| disk.volume.size;
         self.wishes.send_if_modified(|wishes| {
@@ -184,7 +185,7 @@ impl VmHandle {
         });
     }
 
-    /// It is on these networks from now on. Repeating it is harmless.
+    /// Sets the networks to which the container is attached. Idempotent.
     pub fn attach(&self, attachments: &Attachments) {
         self.wishes.send_if_modified(|wishes| {
             let ordered = self.settings.order.spec.network.attachments();
@@ -197,14 +198,16 @@ impl VmHandle {
         });
     }
 
-    /// The migration that is ordered now; any other is given up unless it is decided. Repeating it is harmless.
+    /// Sets the currently ordered migration. Any other migration is aborted unless its outcome is
+    /// already decided. Idempotent.
     pub fn migrate(&self, migration: Option<MigrationDirective>) {
         self.wishes.send_if_modified(|wishes| {
             std::mem::replace(&mut wishes.migration, migration) != wishes.migration
         });
     }
 
-    /// The cell has the run on this host, or has forgotten that it was to come. Repeating it is harmless.
+    /// Records whether the cell assigns the run to this host. `false` means that the cell has
+    /// dropped its incoming migration. Idempotent.
     pub fn is_ours(&self, is_ours: bool) {
         self.wishes.send_if_modified(|wishes| wishes.is_ours.replace(is_ours) != Some(is_ours));
     }
@@ -213,7 +216,7 @@ impl VmHandle {
         *self.whereabouts.borrow()
     }
 
-    /// Waits until it is another host's, which may be never.
+    /// Waits until the run has migrated, and returns its new host. May never complete.
     pub async fn moved(&self) -> HostId {
         match self.once(|whereabouts| matches!(whereabouts, RunOwner::At(_))).await {
             Some(to) => to,
@@ -221,7 +224,8 @@ impl VmHandle {
         }
     }
 
-    /// For one who finds its machine gone: the host that has the run, if that is why.
+    /// Returns the run's new host if it has migrated. Waits while a migration is undecided. Call
+    /// this after finding the VM gone.
     pub async fn went_to(&self) -> Option<HostId> {
         self.once(|whereabouts| *whereabouts != RunOwner::Open).await
     }
@@ -235,19 +239,19 @@ impl VmHandle {
         }
     }
 
-    /// Tells the cell something of it.
+    /// Reports a fact about the run to the cell.
     pub async fn tell(&self, fact: Fact) {
         if self.facts.send(fact).await.is_err() {
             tracing::debug!("dropped a fact because the agent has stopped");
         }
     }
 
-    /// What the last health checks said.
+    /// Returns the results of the latest health checks.
     pub fn health(&self) -> HealthReport {
         self.health.borrow().clone()
     }
 
-    /// Waits until its processes are halted, or are not.
+    /// Waits until the container's frozen state equals `wanted`.
     pub async fn await_frozen(&self, wanted: bool) -> Result<(), VmError> {
         let mut frozen = self.frozen.clone();
         let settled = frozen.wait_for(|frozen| *frozen == wanted);
@@ -258,7 +262,7 @@ impl VmHandle {
         }
     }
 
-    /// Waits until its guest has NICs on exactly these networks.
+    /// Waits until the guest has NICs on exactly these networks.
     pub async fn await_nics(&self, networks: &BTreeSet<NetworkId>) -> Result<(), VmError> {
         let mut attached = self.attached.clone();
         let settled = attached.wait_for(|attached| attached.as_ref() == Some(networks));
@@ -269,7 +273,7 @@ impl VmHandle {
         }
     }
 
-    /// Cuts the power at once.
+    /// Powers the VM off immediately.
     pub fn kill(&self) {
         self.wishes.send_modify(|wishes| wishes.kill = true);
     }
@@ -279,19 +283,21 @@ impl VmHandle {
         self.runs()?;
         self.request(GuestLinkRequest::Say(HostToGuest::Signal { number })).await?;
         if self.whereabouts() != RunOwner::Here {
-            // Its guest may never hear this host again. The first answer may be to an older question.
+            // During a migration the signal may never reach the guest, so confirm delivery with a
+            // round trip. Sample twice, because the first response may answer an older request.
             self.sample().await?;
             self.sample().await?;
         }
         Ok(())
     }
 
-    /// Size of the terminal; before the process runs, the size that it will find.
+    /// Sets the terminal size. Before the process starts, this sets its initial size.
     pub async fn resize(&self, rows: u16, columns: u16) -> Result<(), VmError> {
         self.request(GuestLinkRequest::Resize { rows, columns }).await
     }
 
-    /// Answers once the bytes are on their way and there is room for more.
+    /// Writes to stdin. Returns once the bytes are queued for delivery and there is capacity for
+    /// more.
     pub async fn write_stdin(&self, bytes: Bytes) -> Result<(), VmError> {
         if !self.settings.order.spec.open_stdin {
             return Err(VmError::NoStdin);
@@ -307,7 +313,7 @@ impl VmHandle {
         Ok(())
     }
 
-    /// No more stdin will come.
+    /// Closes the process's stdin.
     pub async fn close_stdin(&self) -> Result<(), VmError> {
         if !self.settings.order.spec.open_stdin {
             return Err(VmError::NoStdin);
@@ -315,7 +321,7 @@ impl VmHandle {
         self.stdin.send(Stdin::Eof).await.map_err(|_| VmError::Ended)
     }
 
-    /// What the container uses now.
+    /// Returns the container's current resource usage.
     pub async fn sample(&self) -> Result<Sample, VmError> {
         self.runs()?;
         self.ask(GuestLinkRequest::Sample).await
@@ -329,18 +335,19 @@ impl VmHandle {
         &self.settings
     }
 
-    /// What the hypervisor process costs now; `None` where there is none.
+    /// Returns the hypervisor process's current resource usage, or `None` if there is no such
+    /// process.
     pub fn usage(&self) -> Option<ProcessUsage> {
         let machine = self.machine.borrow().clone();
         machine?.usage()
     }
 
-    /// Of its output, which is kept for those who are attached.
+    /// Returns the table of clients that are attached to the run's output.
     pub fn readers(&self) -> &Readers {
         &self.readers
     }
 
-    /// The machine itself, while there is one.
+    /// Returns the VM, or `None` if it is not running.
     pub fn machine(&self) -> Option<Arc<dyn RunningVm>> {
         self.machine.borrow().clone()
     }
@@ -360,7 +367,7 @@ impl VmHandle {
         }
     }
 
-    /// What the agent answers.
+    /// Sends a request to the guest agent and waits for the response.
     pub(super) async fn ask<T>(
         &self,
         request: impl FnOnce(oneshot::Sender<T>) -> GuestLinkRequest,

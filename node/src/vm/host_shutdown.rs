@@ -20,12 +20,12 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::{Instant, timeout_at};
 
-/// A VM that is frozen or stalled does not answer at all.
+/// Timeout for the guest agent's first response. A frozen or stalled VM never responds.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(FLUSH_SECONDS + 10);
 
-/// Handles the VMs in these run directories, file servers last. Returns a warning for each that may
-/// have lost writes. Such a VM may still run.
+/// Flushes and powers off the VMs in these run directories, file servers last. Returns a warning
+/// for each VM that may have lost writes. Such a VM may still be running.
 pub async fn flush_and_power_off(run_directories: &[PathBuf]) -> io::Result<Vec<String>> {
     let mut runs = Vec::new();
     for directory in run_directories {

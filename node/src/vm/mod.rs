@@ -64,10 +64,10 @@ use std::sync::Arc;
 #[doc(hidden)]
 pub use crate::compat::in_vm::*;
 
-/// Where facts go, in order. The actor waits where it is full.
+/// The ordered channel for a run's facts. The actor waits while the channel is full.
 pub type VmFacts = tokio::sync::mpsc::Sender<berth_model::Fact>;
 
-/// Starts it. Must be called on a thread with an actix system.
+/// Starts a run. Must be called on a thread with an actix system.
 pub fn start(
     settings: VmSettings,
     hypervisor: Arc<dyn Hypervisor>,
@@ -86,8 +86,9 @@ pub fn start(
     )
 }
 
-/// Takes over whatever an earlier node left of it: running, ended meanwhile, half started, or lost with
-/// the host. Ends in the right fact in every case; a start that is known is told again.
+/// Adopts a run that a previous node process left behind: running, exited in the meantime, half
+/// started, or lost in a host restart. Reports the correct fact in every case, and reports a known
+/// start again.
 pub fn adopt(
     settings: VmSettings,
     hypervisor: Arc<dyn Hypervisor>,
@@ -107,8 +108,9 @@ pub fn adopt(
     )
 }
 
-/// Takes it over from another host, and tells first whether it did. `bases` says where its image's base disk would be
-/// on each datastore that this host reaches.
+/// Receives a run that migrates from another host. The first fact reports whether the migration
+/// succeeded. `bases` gives the path of the image's base disk on each datastore that this host
+/// reaches.
 pub fn receive(
     settings: VmSettings,
     migration: MigrationDirective,

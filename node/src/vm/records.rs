@@ -35,7 +35,7 @@ const SHAPE_FILE: &str = "shape.json";
 const BASE_LINK: &str = "base";
 pub(super) const BASE_FILE: &str = "base.squashfs";
 
-/// How a run ended, as it is kept beside the container.
+/// A run's exit, as stored in the container's directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordedExit {
     pub container: ContainerId,
@@ -45,7 +45,7 @@ pub struct RecordedExit {
 }
 
 impl RecordedExit {
-    /// What is told of it.
+    /// Returns the terminal fact that reports this exit.
     pub fn fact(&self) -> Fact {
         let (container, epoch) = (self.container, self.epoch);
         let (exit, finished_at) = (self.verdict.exit.clone(), self.verdict.finished_at);
@@ -63,13 +63,14 @@ struct Started {
     started_at: Timestamp,
 }
 
-/// How a run ended, if that was recorded.
+/// Reads a run's recorded exit, if there is one.
 pub async fn recorded_exit(directory: &Path, epoch: Epoch) -> io::Result<Option<RecordedExit>> {
     let path = exit_path(directory, epoch);
     off_thread(move || FORMAT.read(&path)).await
 }
 
-/// Settings of all runs that an earlier node left in the host's run directory, in any state.
+/// Returns the settings of all runs that an earlier node process left in the host's run directory,
+/// in any state.
 pub async fn saved_settings(run: &Path) -> io::Result<Vec<VmSettings>> {
     let run = run.to_owned();
     off_thread(move || {
@@ -79,7 +80,7 @@ pub async fn saved_settings(run: &Path) -> io::Result<Vec<VmSettings>> {
                 let path = settings_path(&epoch);
                 match FORMAT.read(&path) {
                     Ok(Some(settings)) => found.push(settings),
-                    // A node died before anything was started.
+                    // A node died before it started the run.
                     Ok(None) => {}
                     Err(error) => {
                         tracing::error!(path = %path.display(), %error,
@@ -150,13 +151,13 @@ pub(super) fn save_base(run_directory: &Path, base: &Path) -> io::Result<()> {
     std::os::unix::fs::symlink(base, run_directory.join(BASE_LINK))
 }
 
-/// The base disk that its guest has mounted.
+/// Returns the path of the base disk that the run's guest has mounted.
 pub(super) fn base(settings: &VmSettings) -> PathBuf {
     let link = settings.run_directory.join(BASE_LINK);
     std::fs::read_link(link).unwrap_or_else(|_| settings.base.clone())
 }
 
-/// Of an earlier run, which had brought its own along.
+/// Removes a base disk that migrated with an earlier run.
 pub(super) fn forget_base(directory: &Path) -> io::Result<()> {
     match std::fs::remove_file(directory.join(BASE_FILE)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -164,12 +165,13 @@ pub(super) fn forget_base(directory: &Path) -> io::Result<()> {
     }
 }
 
-/// On the disk when it answers, if `durable`.
+/// Writes a run's exit file. With `durable`, the file is synced before this returns.
 pub(super) fn record_exit(directory: &Path, exit: &RecordedExit, durable: bool) -> io::Result<()> {
     FORMAT.write(&exit_path(directory, exit.epoch), exit, durable)
 }
 
-/// How the process ended, by the agent's last record in the log.
+/// Returns the process's exit status and exit time from the log's last record, if that is an exit
+/// record.
 pub(super) fn end_in_log(log: &Path) -> Option<(Exit, Timestamp)> {
     let record = match crate::output::last_record(log) {
         Ok(record) => record?,
@@ -186,16 +188,16 @@ pub(super) fn end_in_log(log: &Path) -> Option<(Exit, Timestamp)> {
     Some((exit_of(&status), Timestamp(status.time_ns / 1_000_000)))
 }
 
-/// Whether all is in the log that its guest gave out until this end.
+/// Returns whether the log contains all output that the guest sent up to this exit.
 pub(super) fn is_whole(log: &Path, status: &ExitStatus) -> bool {
     let last = (HEADER + berth_wire::codec::encode(status).len()) as u64;
     match std::fs::metadata(log) {
-        // Longer than it should be where a write was torn and repeated.
+        // The log is longer than expected if a write was torn and repeated.
         Ok(found) if found.len() > status.log_bytes.saturating_add(last) => {
             end_in_log(log).is_some()
         }
         Ok(found) => found.len() == status.log_bytes.saturating_add(last),
-        // Nobody asks for it any more.
+        // The log was deleted, so its contents do not matter.
         Err(error) => error.kind() == io::ErrorKind::NotFound,
     }
 }
@@ -204,16 +206,16 @@ pub(super) fn exit_of(status: &ExitStatus) -> Exit {
     Exit { code: status.code(), oom_killed: status.oom_killed, error: String::new() }
 }
 
-/// Removes a run directory, and the container's directory above it when that was the last.
+/// Removes a run directory, and the container's directory above it if this was its last run.
 pub(super) fn clean(run_directory: &Path) -> io::Result<()> {
-    // First, for with half of the rest the next node would take the run for another.
+    // Remove the settings first. Otherwise the next node process could misjudge a half-deleted run.
     let _ = std::fs::remove_file(settings_path(run_directory));
     match std::fs::remove_dir_all(run_directory) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         Ok(()) | Err(_) => {}
     }
     if let Some(parent) = run_directory.parent() {
-        // Another epoch may be there.
+        // This fails harmlessly if another epoch's directory exists.
         let _ = std::fs::remove_dir(parent);
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! The actor over the simulated hypervisor, in virtual time.
+//! Tests of the actor on the simulated hypervisor, in virtual time.
 
 mod adoption;
 mod networks;
@@ -19,7 +19,7 @@ use std::path::Path;
 use std::time::Duration;
 use tokio::sync::mpsc;
 
-/// Of a host without a switch.
+/// Returns the network state of a host without a switch.
 fn networks() -> Networks {
     Networks::open(Path::new("/nowhere"), true)
 }
@@ -27,7 +27,7 @@ fn networks() -> Networks {
 const LIMIT: Duration = Duration::from_secs(600);
 const GRACE: StopOrder = StopOrder { signal: 15, grace_seconds: Some(10) };
 
-/// One host with one datastore, for one run.
+/// A test host with one datastore and one run.
 struct Bench {
     root: tempfile::TempDir,
     hypervisor: Arc<Simulated>,
@@ -40,14 +40,14 @@ struct Bench {
 
 impl Drop for Bench {
     fn drop(&mut self) {
-        // The next bench of the same test holds it again.
+        // Resume the clock, so that the next fixture in the same test can pause it again.
         tokio::time::resume();
     }
 }
 
 impl Bench {
     fn new(script: &str) -> Bench {
-        // Time is held so that deadlines pass at once; files and sockets are real.
+        // Pause the clock, so that timeouts expire immediately. Files and sockets are real.
         tokio::time::pause();
         let registry = berth_metrics::Registry::new();
         let (tell, facts) = mpsc::channel(8);
@@ -149,12 +149,12 @@ impl Bench {
         }
     }
 
-    /// Waits for the end, and checks that nothing is left on the host.
+    /// Waits for the run to end, and checks that nothing of it is left on the host.
     async fn over(&mut self, handle: &VmHandle) {
         let mut phase = handle.phase();
         let over = phase.wait_for(|phase| *phase == VmPhase::Ended);
         tokio::time::timeout(LIMIT, over).await.expect("an end in time").unwrap();
-        // It stays until the last line is sent to where the container's output goes.
+        // The run directory stays until the container's last output line has been forwarded.
         let directory = self.settings().run_directory;
         let gone = async {
             while directory.exists() {
@@ -284,7 +284,7 @@ async fn a_signal_reaches_the_process_and_a_sample_comes_back() {
     assert!(!bench.metric("berth_node_vm_processes{container=\"0909"));
 }
 
-/// Plays an agent that writes for so long before a volume stands still.
+/// Fakes a guest agent that needs `time` to flush a volume before it is frozen.
 fn writes_for(time: Duration) -> mpsc::Sender<guest_link::GuestLinkRequest> {
     let (requests, mut asked) = mpsc::channel(1);
     actix_rt::spawn(async move {
@@ -295,7 +295,7 @@ fn writes_for(time: Duration) -> mpsc::Sender<guest_link::GuestLinkRequest> {
             if seconds > 0 && begun.elapsed() < time {
                 waiting.push(answer);
             } else {
-                // Who asked may have left.
+                // The requester may have dropped its receiver.
                 let _ = answer.send(seconds > 0);
             }
         }
@@ -408,7 +408,7 @@ async fn an_exit_that_no_node_saw_is_found() {
     drop(handle);
     tokio::time::sleep(Duration::from_secs(6)).await;
 
-    // Its agent still holds the news.
+    // The guest agent still has the exit status.
     let handle = bench.adopt();
     bench.started().await;
     assert_eq!(bench.exited().await.code, 9);
@@ -480,7 +480,7 @@ async fn processes_are_halted_while_anybody_reads_their_files_unless_a_signal_le
     let halted = || *handle.frozen.borrow();
     let read = async {
         handle.halted(async { assert!(halted()) }).await.unwrap();
-        // Whatever was said before is heard by now.
+        // The round trip ensures that the agent has processed all earlier messages.
         handle.sample().await.unwrap();
         assert!(halted(), "another still reads");
         handle.signal(15).await.unwrap();

@@ -11,7 +11,7 @@ use berth_model::{Exit, Timestamp};
 use berth_node_hypervisor::{Hypervisor, LaunchError, LaunchPlan, RunningVm};
 use std::sync::Arc;
 
-/// Docker's code for a container that did not start for another reason than its program.
+/// Docker's exit code for a container that fails to start for a reason other than its program.
 const NOT_STARTED: i32 = 128;
 
 /// The state that a previous node process left, its VM if still alive, and the process start time
@@ -60,12 +60,12 @@ pub(super) fn phase_of(state: &LifecycleState) -> VmPhase {
     }
 }
 
-/// What an agent's standing means for a run, whatever was known before.
+/// Converts the status that a guest agent reports on connecting into a lifecycle event.
 pub(super) fn agent_status_event(standing: GuestStatus) -> GuestAgentEvent {
     match standing {
         GuestStatus::Idle => GuestAgentEvent::Idle,
         GuestStatus::Starting => GuestAgentEvent::Starting,
-        // Of an ending one the exit follows.
+        // An ending process reports its exit in a later message.
         GuestStatus::Running { .. } | GuestStatus::Ending => GuestAgentEvent::ProcessStarted,
         GuestStatus::Exited(status) => GuestAgentEvent::ProcessExited(records::exit_of(&status)),
         GuestStatus::StartFailed(failure) => GuestAgentEvent::StartFailed(start_failure(failure)),

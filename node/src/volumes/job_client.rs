@@ -10,14 +10,15 @@ pub struct JobClient {
 }
 
 impl JobClient {
-    /// With what it is told, and the word that it has left.
+    /// Returns the client, the receiver of its progress reports, and the sender that signals a
+    /// disconnect.
     pub fn new() -> (JobClient, watch::Receiver<(Bytes, Bytes)>, watch::Sender<bool>) {
         let (told, progress) = watch::channel((Bytes::ZERO, Bytes::ZERO));
         let (leave, left) = watch::channel(false);
         (JobClient { told, left }, progress, leave)
     }
 
-    /// One that never leaves.
+    /// Creates a client that never disconnects.
     #[cfg(test)]
     pub fn patient() -> JobClient {
         JobClient::new().0
@@ -33,8 +34,8 @@ impl JobClient {
         });
     }
 
-    /// `work`, or an error as soon as the client has left. For what takes long and can be dropped at any
-    /// point; nothing else is ever dropped.
+    /// Runs `work`, but cancels it and returns an error as soon as the client disconnects. Use this
+    /// only for long operations that are cancel safe. Other work is never cancelled.
     pub async fn while_there<T>(
         &self,
         work: impl Future<Output = Result<T, String>>,
@@ -50,7 +51,7 @@ impl JobClient {
         let mut left = self.left.clone();
         let has_left = left.wait_for(|left| *left).await.is_ok();
         if !has_left {
-            // Nobody is there who could say it.
+            // The sender was dropped, so a disconnect can never be signalled.
             std::future::pending::<()>().await;
         }
     }

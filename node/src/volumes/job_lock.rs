@@ -22,10 +22,10 @@ use std::path::PathBuf;
 /// A held job lock.
 #[derive(Debug)]
 pub struct VolumeJobLock {
-    /// Open as long as it is locked.
+    /// The lock is held for as long as this file is open.
     _file: File,
     path: PathBuf,
-    /// The volume's.
+    /// The volume's directory.
     directory: PathBuf,
 }
 
@@ -58,7 +58,7 @@ impl VolumeJobLock {
         }
     }
 
-    /// Where nothing of the volume is left, nothing of this is either.
+    /// Releases the lock, and deletes the lock file if the volume's directory does not exist.
     pub fn end(self) {
         if let Ok(false) = self.directory.try_exists()
             && let Err(error) = fs::remove_file(&self.path)

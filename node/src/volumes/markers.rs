@@ -16,12 +16,12 @@ pub struct MoveRecord {
     pub to: DatastoreId,
 }
 
-/// Where the volume is that this directory had.
+/// Returns the datastore to which this directory's volume has been moved, if it has.
 pub fn moved_to(directory: &Path) -> io::Result<Option<DatastoreId>> {
     Ok(FORMAT.read::<MoveRecord>(&directory.join(MOVED_FILE))?.map(|moved| moved.to))
 }
 
-/// Whether a directory has a volume, not what a move left of one.
+/// Returns whether the directory holds a complete volume, and not the leftovers of a move.
 pub fn is_whole(directory: &Path) -> io::Result<bool> {
     Ok(directory.join(DESCRIPTION_FILE).try_exists()?
         && directory.join(DISK_FILE).try_exists()?
@@ -36,7 +36,7 @@ pub struct RevertRecord {
     pub snapshot: String,
 }
 
-/// An error if the disk in this directory may have half of two contents.
+/// Fails if the disk in this directory may be partially reverted.
 pub fn refuse_partial_revert(directory: &Path) -> io::Result<()> {
     match begun(directory)? {
         None => Ok(()),

@@ -30,7 +30,7 @@ const LEAVING_LINK: &str = "leaving";
 pub struct MirrorCopy {
     pub disk: VolumeDisk,
     datastore: Arc<Datastore>,
-    /// Of the copy.
+    /// The datastore to which the volume is copied.
     to: DatastoreId,
 }
 
@@ -41,7 +41,8 @@ pub struct CopyDirectory {
     turn: VolumeJobLock,
 }
 
-/// Those of `spec` that are copied; none if this host does not reach all of its volumes.
+/// Returns the volumes of `spec` that the migration copies. Returns none if this host cannot reach
+/// all of the container's volumes.
 pub fn of(reached: &Reached, spec: &ContainerSpec, copies: &Copies) -> Vec<MirrorCopy> {
     let twin = |disk: VolumeDisk| {
         let to = copies.of_volume(disk.volume.id)?;
@@ -50,7 +51,8 @@ pub fn of(reached: &Reached, spec: &ContainerSpec, copies: &Copies) -> Vec<Mirro
     disks(reached, spec).unwrap_or_default().into_iter().filter_map(twin).collect()
 }
 
-/// The copy is the volume. Repeating it is harmless, also after that has gone elsewhere.
+/// Marks the copy as the volume by writing its description. Idempotent, even after the volume has
+/// moved elsewhere.
 pub fn has_arrived(disk: &VolumeDisk) -> io::Result<()> {
     if disk.path().try_exists()? && !disk.directory.join(DESCRIPTION_FILE).try_exists()? {
         describe_in(&disk.directory, disk.volume.clone())?;
@@ -58,7 +60,7 @@ pub fn has_arrived(disk: &VolumeDisk) -> io::Result<()> {
     Ok(())
 }
 
-/// Whether what lies in `directory` was copied to `home`.
+/// Returns whether the volume in `directory` was copied to the datastore `home`.
 pub fn has_left(directory: &Path, home: DatastoreId) -> io::Result<bool> {
     match fs::read_link(directory.join(LEAVING_LINK)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
@@ -67,7 +69,8 @@ pub fn has_left(directory: &Path, home: DatastoreId) -> io::Result<bool> {
 }
 
 impl MirrorCopy {
-    /// Before anything of it is sent. It takes no block, so a volume can leave a datastore that is full.
+    /// Marks the volume as leaving. Call this before sending any of its data. The marker is a
+    /// symlink, which needs no data block, so a volume can leave a full datastore.
     pub fn leaves(&self) -> io::Result<()> {
         let directory = &self.disk.directory;
         super::remove_files(directory, |name| name == LEAVING_LINK)?;
@@ -75,7 +78,8 @@ impl MirrorCopy {
         sync_directory(directory)
     }
 
-    /// An empty directory, unless a volume is there.
+    /// Creates an empty, locked directory for the copy. Fails if the directory already holds a
+    /// volume.
     pub fn make_room(self) -> io::Result<CopyDirectory> {
         let VolumeDisk { volume, directory, .. } = &self.disk;
         let refused = |why| io::Error::other(format!("{} {why}", directory.display()));
@@ -94,7 +98,8 @@ impl MirrorCopy {
 }
 
 impl CopyDirectory {
-    /// Of a copy that will never be the volume: the cell's clean-up may have been here before it was made.
+    /// Deletes a copy that will never become the volume. The cell's clean-up may have run before
+    /// the copy was created.
     pub fn give_up(self) -> io::Result<()> {
         delete(self.twin.datastore.throw_away(&self.twin.disk.directory)?)?;
         self.turn.end();

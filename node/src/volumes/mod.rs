@@ -64,8 +64,8 @@ pub(crate) struct VolumeOwnerRecord {
     epoch: Epoch,
 }
 
-/// Each disk volume of `spec` once, in the order of ids; an error names the volume whose datastore this host
-/// does not reach.
+/// Returns the disk volumes of `spec`, without duplicates and ordered by ID. An error names a
+/// volume whose datastore this host cannot reach.
 pub fn disks(reached: &Reached, spec: &ContainerSpec) -> Result<Vec<VolumeDisk>, String> {
     let mut disks = BTreeMap::new();
     for mount in spec.mounts() {
@@ -87,8 +87,8 @@ pub fn disks(reached: &Reached, spec: &ContainerSpec) -> Result<Vec<VolumeDisk>,
     Ok(disks.into_values().collect())
 }
 
-/// Writes the `volume.json` of each new volume, and records that a volume has become shared. Where there
-/// should be a disk already, nothing is created.
+/// Writes the `volume.json` of each new volume, and records that a volume has become shared.
+/// Creates nothing for a volume whose disk should already exist.
 pub fn describe(disks: &[VolumeDisk]) -> Result<(), LaunchError> {
     for disk in disks.iter().filter(|disk| disk.volume.state == VolumeState::Planned) {
         begin(disk).map_err(LaunchError::io("write the volume description in", &disk.directory))?;
@@ -118,18 +118,20 @@ pub(crate) fn begin(disk: &VolumeDisk) -> io::Result<()> {
 
 pub(crate) fn make_directory(directory: &Path) -> io::Result<()> {
     fs::create_dir_all(directory)?;
-    // A loss of power must not take the names above it either: those of the volume and of its folder.
+    // Sync the parents too, so that the volume's and the folder's directory entries survive a power
+    // loss.
     directory.ancestors().skip(1).take(2).try_for_each(sync_directory)
 }
 
-/// Without what is being done to it.
+/// Writes `volume.json`, omitting the volume's snapshots, backups and job.
 pub(crate) fn describe_in(directory: &Path, volume: Volume) -> io::Result<()> {
     let volume = Volume { snapshots: Vec::new(), backups: BTreeMap::new(), job: None, ..volume };
     FORMAT.write(&directory.join(DESCRIPTION_FILE), &VolumeDescription { volume }, true)
 }
 
-/// Before the guest mounts them: writes each owner file, or says which volume was written under a higher
-/// epoch since, or moved. Readers only look.
+/// Claims the volumes before the guest mounts them, and writes the owner file of each writable
+/// volume. Fails if a volume was written under a higher epoch, is partially reverted or has been
+/// moved.
 pub fn claim(disks: &[VolumeDisk], container: ContainerId, epoch: Epoch) -> Result<(), String> {
     for disk in disks {
         let Volume { name, epoch: volume_epoch, .. } = &disk.volume;
@@ -147,14 +149,14 @@ pub fn claim(disks: &[VolumeDisk], container: ContainerId, epoch: Epoch) -> Resu
     Ok(())
 }
 
-/// Takes a volume out of its folder; answers where it is to be deleted, if it was there.
+/// Moves a volume's directory to the trash. Returns its path there, or `None` if it did not exist.
 pub fn remove(
     datastore: &Datastore,
     folder: &str,
     id: VolumeId,
     epoch: Epoch,
 ) -> io::Result<Option<PathBuf>> {
-    // An attempt at its last job that nobody wants any more may not have heard of that.
+    // An abandoned attempt at the volume's last job may still be running.
     let turn = VolumeJobLock::take(datastore, folder, id)?;
     let turn = turn.ok_or_else(|| io::Error::other("a job on the volume is still running"))?;
     let directory = datastore.volume(folder, id);
@@ -165,16 +167,16 @@ pub fn remove(
     Ok(grave)
 }
 
-/// What [`Datastore::throw_away`] left.
+/// Deletes a directory that [`Datastore::throw_away`] moved to the trash.
 pub fn delete(grave: Option<PathBuf>) -> io::Result<()> {
     match grave.map(fs::remove_dir_all) {
-        // A node that starts sweeps what it finds in the trash.
+        // A starting node empties the trash, so the directory may already be gone.
         Some(Err(error)) if error.kind() != io::ErrorKind::NotFound => Err(error),
         Some(_) | None => Ok(()),
     }
 }
 
-/// Removes the files in `directory` whose names match `meant`. A file's creator may remove it
+/// Removes the files in `directory` whose names satisfy `matches`. A file's creator may remove it
 /// concurrently.
 pub(crate) fn remove_files(directory: &Path, meant: impl Fn(&str) -> bool) -> io::Result<()> {
     let entries = match fs::read_dir(directory) {
@@ -193,7 +195,7 @@ pub(crate) fn remove_files(directory: &Path, meant: impl Fn(&str) -> bool) -> io
     Ok(())
 }
 
-/// An error if it was written under a higher epoch than this.
+/// Fails if the disk was written under a higher epoch than `epoch`.
 pub(crate) fn refuse_later(directory: &Path, epoch: Epoch) -> io::Result<()> {
     match owner(directory)?.filter(|owner| owner.volume_epoch > epoch) {
         None => Ok(()),
@@ -214,9 +216,9 @@ pub(crate) fn owner(directory: &Path) -> io::Result<Option<VolumeOwnerRecord>> {
     })
 }
 
-/// All volumes that lie in a folder, as they are now: one may have been moved, grown and written since it was
-/// described. Those without a disk are left out, those that were moved, and what cannot be read, which is
-/// logged.
+/// Returns the volumes in a folder with their current location, size and epoch, which may differ
+/// from their descriptions. Skips volumes that have no disk or were moved away, and logs and skips
+/// unreadable volumes.
 pub fn find(datastore: &Datastore, folder: &str) -> io::Result<Vec<Volume>> {
     let entries = match fs::read_dir(datastore.volumes(folder)) {
         Ok(entries) => entries,
@@ -240,7 +242,7 @@ pub fn find(datastore: &Datastore, folder: &str) -> io::Result<Vec<Volume>> {
     Ok(volumes)
 }
 
-/// `None` if it is half made, or is elsewhere.
+/// Reads one volume. Returns `None` if it is only partially created or has been moved.
 fn look_at(datastore: &Datastore, folder: &str, id: VolumeId) -> io::Result<Option<Volume>> {
     let directory = datastore.volume(folder, id);
     let Some(VolumeDescription { volume }) = FORMAT.read(&directory.join(DESCRIPTION_FILE))? else {

@@ -1,4 +1,4 @@
-//! What a start leaves wherever it is cut short, whose a disk is, and what is found of it.
+//! Tests of interrupted starts, disk ownership and volume discovery.
 
 use super::*;
 use crate::stage::{Machine, Stage, container, mount, write_disk};

@@ -21,13 +21,13 @@ pub use berth_node_datastore::lease::FRESH;
 #[doc(hidden)]
 pub use crate::compat::in_witness_judge::*;
 
-/// By how much this host's clock may be faster than another's.
+/// Maximum amount by which this host's clock may run faster than another host's, in percent.
 const RATE_BOUND_PERCENT: u64 = 2;
 
 /// The contents of a lease at one reading.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeaseReading {
-    /// Another with each renewal.
+    /// A counter that changes with each renewal.
     pub counter: u64,
     pub lease_ms: Millis,
     pub standing: HostConnectivity,
@@ -50,15 +50,15 @@ struct LastReading {
 #[derive(Clone, Debug)]
 struct SeenCounter {
     reading: LeaseReading,
-    /// It was written before then.
+    /// The counter was written before this time.
     since: Millis,
-    /// And after then, if another was seen before.
+    /// The counter was written after this time. Known only if a different counter was seen before.
     changed: Option<Millis>,
 }
 
 impl LeaseJudge {
-    /// A reading took from `began` to `ended`, and `fence` was on the datastore before. `None` if there was no
-    /// lease, or none that could be read.
+    /// Records a reading that lasted from `started_at` to `ended_at`. `fence` was on the datastore
+    /// before the reading. `reading` is `None` if the lease was missing or unreadable.
     pub fn read(
         &mut self,
         began: Millis,
@@ -66,7 +66,8 @@ impl LeaseJudge {
         fence: Option<FenceNumber>,
         reading: Option<LeaseReading>,
     ) {
-        // What held this reading up may hold the keeper up too: it gets all its time anew.
+        // Whatever stalled this reading may also have stalled the keeper, so restart the lease
+        // period.
         let hung = ended.saturating_sub(began) > FRESH;
         let before = self.last.take().filter(|_| !hung);
         let before = before.and_then(|last| Some((last.began, last.lease?)));
@@ -78,7 +79,7 @@ impl LeaseJudge {
         self.last = Some(LastReading { began, fence, lease });
     }
 
-    /// What is to be told now; `None` before the first reading.
+    /// Returns the observation to report at `now`, or `None` before the first reading.
     pub fn sighting(
         &self,
         host: HostId,
@@ -125,7 +126,8 @@ mod tests {
         judge.sighting(HostId::from_bytes([1; 16]), DatastoreId::from_bytes([2; 16]), now).unwrap()
     }
 
-    /// After readings of (began, ended, counter), of which 0 finds none.
+    /// Returns the lease status after readings of `(started_at, ended_at, counter)`. A counter of 0
+    /// means that no lease was found.
     fn check(readings: &[(Millis, Millis, u64)], now: Millis) -> LeaseStatus {
         let mut judge = LeaseJudge::default();
         for (began, ended, counter) in readings {

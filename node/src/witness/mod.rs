@@ -31,16 +31,18 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 
-/// Between readings.
+/// Interval between readings of a lease.
 const PERIOD: Duration = Duration::from_millis(250);
-/// What has not changed is told again after so long: each fourth period.
+/// Unchanged observations are resent after this time, which is every fourth period.
 const RESEND_INTERVAL: Millis = 900;
-/// Readings on their way from the threads, which wait where it is full.
+/// Capacity of the queue of readings from the lease threads. A thread waits while the queue is
+/// full.
 const ANSWERS: usize = 256;
 
 type LeaseKey = (HostId, DatastoreId);
 
-/// Runs for as long as the session does. `tell` answers whether the sightings are on their way.
+/// Runs the witness for the session's lifetime. `report` sends the observations and returns whether
+/// they were queued.
 pub async fn run(
     mut contact: watch::Receiver<LeaderContact>,
     datastores: ReachedReader,
@@ -105,16 +107,16 @@ struct Witness {
 /// One watched lease. The entry stays while its thread hangs, so a lease never gets a second
 /// thread.
 struct FollowedLease {
-    /// `None` once the leader has lost interest.
+    /// `None` once the leader has stopped watching this lease.
     watched: Option<WatchedLease>,
     since: Millis,
     judge: LeaseJudge,
-    /// The fence that is known to be there.
+    /// The fence that is known to be on the datastore.
     written: Option<FenceNumber>,
     errands: Option<SyncSender<LeaseReadRequest>>,
     is_due: bool,
     is_busy: bool,
-    /// As it was logged.
+    /// Error of the previous reading, kept to avoid logging it repeatedly.
     trouble: Option<String>,
 }
 
@@ -176,7 +178,7 @@ impl Witness {
         (lease.is_busy, lease.trouble) = (false, answer.trouble);
     }
 
-    /// Begins the readings that are due.
+    /// Starts the readings that are due.
     fn read(&mut self, datastores: &ReachedReader) {
         self.leases.retain(|_, lease| lease.watched.is_some() || lease.is_busy);
         for (key, lease) in &mut self.leases {
@@ -210,7 +212,7 @@ impl Witness {
     }
 }
 
-/// The thread of one lease; it ends with the sender.
+/// Starts the reader thread of one lease. The thread exits when the returned sender is dropped.
 fn start(
     key: LeaseKey,
     answers: mpsc::Sender<LeaseReadResult>,

@@ -11,11 +11,12 @@ use berth_wire::codec;
 use serde::Serialize;
 use std::collections::BTreeMap;
 
-/// A message has at most 16 MiB, and a single entry is shorter than one command, 1 MiB.
+/// Size limit of the entries in one message. A message may have 16 MiB, and a single entry is
+/// smaller than one command, which is 1 MiB.
 const PIECE_BYTES: usize = 4 << 20;
 
 impl NetworkState {
-    /// What makes this state of what is held; nothing if it is the same.
+    /// Returns the changes that turn `held` into this state. The result is empty if they are equal.
     pub fn changes_since(&self, held: &Configuration) -> Vec<NetworkStateChange> {
         self.cut(held, PIECE_BYTES)
     }
@@ -68,7 +69,8 @@ impl NetworkState {
         pieces.done
     }
 
-    /// Only what is small, and whole each time.
+    /// Creates a change without entries. It has only the small fields that every message carries in
+    /// full.
     fn nothing_new(&self, since: Generation) -> NetworkStateChange {
         NetworkStateChange {
             since,
@@ -87,7 +89,7 @@ struct ChangeBatches<'a> {
     state: &'a NetworkState,
     done: Vec<NetworkStateChange>,
     open: NetworkStateChange,
-    /// Of entries in the open one.
+    /// Encoded size of the entries in `open`.
     bytes: usize,
     piece_bytes: usize,
 }
@@ -148,7 +150,7 @@ mod tests {
     use std::net::Ipv4Addr;
     use std::sync::Arc;
 
-    /// What there may be of each kind: its key, and which of two values it has.
+    /// Random entries of one kind: each key maps to one of two values.
     type Drawn = BTreeMap<u8, u8>;
 
     fn drawn() -> impl Strategy<Value = Drawn> {
@@ -213,7 +215,7 @@ mod tests {
         let changes = state.cut(&Configuration::default(), 500);
         assert!(changes.len() > 10, "{}", changes.len());
         for change in changes {
-            // What is whole each time, and lengths of lists, come to it.
+            // Allow for the fields that every message carries, and for the list lengths.
             assert!(codec::encode(&change).len() < 600);
         }
     }

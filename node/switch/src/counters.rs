@@ -20,7 +20,7 @@ impl Counters {
         Counters { frames: none(&SWITCH_WAYS), dropped: none(&SWITCH_LOSSES) }
     }
 
-    /// `way` is one of [`SWITCH_WAYS`].
+    /// Counts a forwarded frame. `way` is one of [`SWITCH_WAYS`].
     pub fn passed(&self, way: &str) {
         add_one(&self.frames, way);
     }
@@ -29,7 +29,7 @@ impl Counters {
         add_one(&self.dropped, lost.name());
     }
 
-    /// By [`SWITCH_WAYS`], and by [`SWITCH_LOSSES`].
+    /// Returns the forwarded frames by [`SWITCH_WAYS`] and the dropped frames by [`SWITCH_LOSSES`].
     pub fn read(&self) -> [BTreeMap<String, u64>; 2] {
         [&self.frames, &self.dropped].map(|counts| {
             let read = |(label, count): (&&str, &AtomicU64)| {

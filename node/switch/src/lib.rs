@@ -63,28 +63,30 @@ use tokio::net::UnixStream;
 use tunnel::Tunnel;
 
 const SOCKET: &str = "switch.sock";
-/// Where administrators reach a host.
+/// The port on which administrators reach a host.
 pub const SSH_PORT: u16 = 22;
-/// The kernel's.
+/// The kernel's maximum length of an interface name, in bytes.
 const INTERFACE_NAME_MAX: usize = 15;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Options {
-    /// The same as the node's: the socket between the two lies there.
+    /// Must match the node's run directory, which holds the switch's socket.
     pub run_directory: PathBuf,
-    /// Keeps the network state over restarts and boots.
+    /// Directory that stores the network state across restarts and reboots.
     pub state_directory: PathBuf,
-    /// Where switches of other hosts reach this one, over UDP. Without it the host has no networks.
+    /// UDP address at which other hosts' switches reach this switch. Without it, the host has no
+    /// networks.
     pub tunnel: Option<SocketAddr>,
-    /// Published ports are served in this network namespace (its file), not in the switch's own.
+    /// Path of the network namespace in which published ports are served, instead of the switch's
+    /// own namespace.
     pub publish_namespace: Option<PathBuf>,
-    /// Never served as published ports: what else listens there has to find them free when it
-    /// starts again. The node's own are known without.
+    /// Host ports that are never used as published ports, so that other services find them free
+    /// after a restart. The node's own ports need not be listed.
     #[serde(default = "own_ports")]
     pub own_ports: BTreeSet<u16>,
-    /// At this port the kernel takes frames of other hosts as they are. Without it they go through
-    /// the tunnel, encrypted.
+    /// UDP port on which the kernel receives unencrypted VXLAN frames from other hosts. Without it,
+    /// frames use the encrypted tunnel.
     #[serde(default)]
     pub vxlan: Option<u16>,
     /// External networks, by their names in the node's `networks` setting.
@@ -96,11 +98,11 @@ pub struct Options {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct UplinkOptions {
-    /// A bridge that is there.
+    /// Name of an existing bridge.
     pub bridge: Option<String>,
-    /// One without addresses of its own; it gets a bridge.
+    /// Name of an interface without addresses of its own. The switch creates a bridge for it.
     pub interface: Option<String>,
-    /// A tap that the operator made, and this process's user may open.
+    /// Name of a tap device that the operator created and that this process's user may open.
     pub tap: Option<String>,
 }
 
@@ -108,7 +110,7 @@ fn own_ports() -> BTreeSet<u16> {
     [SSH_PORT].into()
 }
 
-/// Why the switch cannot do its work.
+/// An error that prevents the switch from running.
 #[derive(Debug, thiserror::Error)]
 pub enum SwitchError {
     #[error(transparent)]
@@ -140,7 +142,7 @@ pub enum SwitchError {
 }
 
 impl Options {
-    /// Checks everything that can be checked without looking at the machine.
+    /// Runs all checks that do not need to inspect the host.
     pub fn validate(&self) -> Result<(), OptionsError> {
         absolute("run_directory", &self.run_directory)?;
         absolute("state_directory", &self.state_directory)?;
@@ -181,12 +183,12 @@ impl UplinkOptions {
     }
 }
 
-/// Where the switch of a host listens.
+/// Returns the path of the socket on which the switch listens.
 pub fn socket(run_directory: &Path) -> PathBuf {
     run_directory.join(SOCKET)
 }
 
-/// Runs until `shutdown` answers.
+/// Runs the switch until `shutdown` completes.
 pub async fn run(options: Options, shutdown: impl Future<Output = ()>) -> Result<(), SwitchError> {
     options.validate()?;
     std::fs::create_dir_all(&options.state_directory).map_err(|source| SwitchError::Directory {
@@ -203,7 +205,7 @@ pub async fn run(options: Options, shutdown: impl Future<Output = ()>) -> Result
     let generation = switch.kept.held().generation.0;
     tracing::info!(generation, "switch started with its saved state");
     tokio::pin!(shutdown);
-    // One node configures it: links are served one after the other, the newest replaces the others.
+    // Only one node configures the switch, so a new connection replaces the previous connection.
     let mut link: Option<ControlLink> = None;
     loop {
         tokio::select! {
@@ -229,16 +231,17 @@ pub async fn run(options: Options, shutdown: impl Future<Output = ()>) -> Result
     Ok(())
 }
 
-/// All parts of the switch, and the state that they go by.
+/// All components of the switch, and their network state.
 struct Switch {
     kept: SwitchStateFile,
     tunnel: Option<Arc<Tunnel>>,
     wires: Arc<Datapath>,
     gateway: Arc<Gateway>,
-    /// The wires lead to its uplinks for as long as it is held here.
+    /// Owns the uplinks, which the datapath uses for as long as this value lives.
     lending: DhcpLeases,
     introduction: SwitchInfo,
-    /// Why the kernel's driver is missing, until a machine needs it.
+    /// The reason why the kernel driver is unavailable. It is logged and cleared once a VM needs
+    /// that driver.
     no_kernel: Option<io::Error>,
 }
 
@@ -284,7 +287,7 @@ impl Switch {
         Ok(switch)
     }
 
-    /// Goes by what is held.
+    /// Applies the stored network state to all components.
     fn follow(&mut self) {
         let fabric = Fabric::new(self.kept.held().state, self.introduction.switch);
         if let Some(tunnel) = &self.tunnel {
@@ -301,12 +304,14 @@ impl Switch {
         }
     }
 
-    /// All but the last begin the answer, which has a bounded length each.
+    /// Returns the response to a message from the node. A long response is split into several
+    /// messages of bounded size.
     fn answer(&mut self, message: ToSwitch) -> Vec<FromSwitch> {
         let answer = match message {
             ToSwitch::Tell => return self.state_messages(),
             ToSwitch::Count => {
-                // The node asks again and again: what failed is tried again as often.
+                // The node polls the counters periodically, so use each poll to retry failed
+                // connections.
                 self.wires.plug_in();
                 self.count()
             }
@@ -335,8 +340,8 @@ impl Switch {
     }
 }
 
-/// That of the kernel first, where it may be had: it serves machines that have taps. Where it may
-/// not, that is as it should be for as long as none has one; and why.
+/// Opens the drivers, starting with the kernel driver, which serves VMs that have taps. If that
+/// driver is unavailable, also returns the reason. This is harmless as long as no VM has a tap.
 fn drivers(options: &Options, wires: &Arc<Datapath>) -> (Vec<Arc<dyn Driver>>, Option<io::Error>) {
     let mut drivers: Vec<Arc<dyn Driver>> = Vec::new();
     let opened = KernelDriver::open(wires, options.vxlan, &options.uplinks);
@@ -377,7 +382,8 @@ async fn answer(
     };
     let Some(link) = link else { return Ok(()) };
     let parts = switch.answer(message);
-    // The node starts a container once it has the answer, and its first frame must not be lost.
+    // The node starts a container once it has the response, and the container's first frame must
+    // not be lost.
     switch.wires.applied().await;
     for part in parts {
         link.send(&part).await?;

@@ -39,7 +39,8 @@ impl VolumeJobRunner<'_> {
         let older = marks.keys().filter(of_store).filter(|other| **other != mark).cloned();
         let older: Vec<String> = older.collect();
         if backups.has(self.volume, name).await? {
-            // Whole, whatever became of who made it; but the next one can follow it only by its mark.
+            // An earlier attempt completed this backup. Drop the older bitmaps only if this
+            // backup's bitmap is valid, because the next incremental backup needs it.
             if marks.get(&mark) == Some(&true) {
                 disk.hide(&older).await.map_err(failed)?;
             }
@@ -79,7 +80,8 @@ impl VolumeJobRunner<'_> {
         saved.map_err(VolumeJobError::Failed)
     }
 
-    /// The backup that the next one can follow, or why it is a full one.
+    /// Returns the backup on which an incremental backup can be based, or else the reason for a
+    /// full backup.
     async fn base(
         &self,
         backups: &BackupStore,
@@ -134,14 +136,15 @@ impl VolumeJobRunner<'_> {
                     File::open(&made)?.sync_all()?;
                     fs::rename(&made, &path)?;
                     sync_directory(&home)?;
-                    // Whatever was half way back to a snapshot is gone.
+                    // The restore has replaced any partially reverted disk, so clear the revert
+                    // marker.
                     reverting::end(&home)
                 };
                 blocking(place).await.map_err(failed)
             }
             Err(why) => Err(why.into()),
         };
-        // What stays goes with the next attempt.
+        // The next attempt removes any temporary files that remain.
         let _ = blocking(forget).await;
         placed.map(|()| String::new())
     }
@@ -167,13 +170,14 @@ impl VolumeJobRunner<'_> {
     }
 }
 
-/// Of a backup that was cancelled nothing stays in the disk.
+/// Removes the bitmap of a cancelled backup from the disk, and reports the cancellation.
 async fn give_up(disk: &dyn OpenDisk, mark: String) -> JobNote {
     disk.hide(&[mark]).await.map_err(failed)?;
     Err(VolumeJobError::Failed(CANCELLED.to_owned()))
 }
 
-/// An archived or corrupt list must not keep new backups from being made.
+/// Returns the note for a full backup whose predecessor is unreadable. An archived or corrupt
+/// backup list must not prevent new backups.
 fn unreadable(backup: &str, error: &str) -> String {
     format!("a full backup, because {backup} cannot be read: {error}")
 }
@@ -182,8 +186,8 @@ fn bitmap_of(store: &str, backup: &str) -> String {
     format!("{store}/{backup}")
 }
 
-/// What a restore that was cut off was making, as large as the disk perhaps. Programs make theirs beside it, under
-/// its name behind another dot.
+/// Removes the temporary files of an interrupted restore, which may be as large as the disk.
+/// External tools write to the same names with an extra leading dot.
 fn remove_drafts(directory: &Path) -> io::Result<()> {
     let drafts = [".restore.", "..restore."];
     remove_files(directory, |name| drafts.iter().any(|draft| name.starts_with(draft)))

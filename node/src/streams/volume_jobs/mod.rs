@@ -54,9 +54,9 @@ const TOO_LATE: &str = "the job was cancelled, but the disk may already have bee
 /// The reason a job did not complete.
 #[derive(Debug)]
 pub(crate) enum VolumeJobError {
-    /// This is its end.
+    /// The job has failed permanently.
     Failed(String),
-    /// It is to be asked for again.
+    /// The attempt failed, and the leader must request the job again.
     Again(String),
 }
 
@@ -79,7 +79,8 @@ pub(crate) type JobNote = Result<String, VolumeJobError>;
 /// A job's result, with the disk's snapshots if they were read.
 type JobResult = (JobNote, Option<Vec<VolumeSnapshot>>);
 
-/// Does what `volume.job` says. `None`: it is to be asked for again, as when the machine ended meanwhile.
+/// Runs `volume.job`. Returns `None` if the job must be retried, for example because the VM stopped
+/// during it.
 pub async fn execute(
     around: &StreamContext,
     volume: Volume,
@@ -126,15 +127,16 @@ pub(crate) struct VolumeJobRunner<'a> {
     around: &'a StreamContext,
     pub volume: &'a Volume,
     work: &'a VolumeWork,
-    /// Then nothing is begun. What was done before that is done.
+    /// A cancelled job starts no new work. Work that has already completed stays in effect.
     pub cancelled: bool,
-    /// Of the container VM that writes the volume.
+    /// The run of the container VM that has the volume attached for writing.
     pub run: Option<VmHandle>,
     pub client: &'a JobClient,
 }
 
 impl VolumeJobRunner<'_> {
-    /// Another leader may ask while an earlier attempt still goes on, here or on another host.
+    /// Runs the job under the volume's job locks. A new leader may request the job while an earlier
+    /// attempt is still running on this or another host.
     async fn run_exclusively(&self) -> JobResult {
         let turns = match self.acquire_locks().await {
             Ok(turns) => turns,
@@ -145,19 +147,20 @@ impl VolumeJobRunner<'_> {
             turns.into_iter().for_each(VolumeJobLock::end);
             Ok(())
         };
-        // It only tidies up: who had a turn has none any more, whatever comes of this.
+        // This is only clean-up. The locks are released even if it fails.
         let _ = blocking(end).await;
         told
     }
 
-    /// On each datastore where it changes something.
+    /// Takes the volume's job lock on each datastore that the job modifies.
     async fn acquire_locks(&self) -> Result<Vec<VolumeJobLock>, VolumeJobError> {
         let home = self.volume.datastore();
         let places = match self.work {
             VolumeWork::Verify { .. } => vec![],
             VolumeWork::Clear { datastore, end: _ } => vec![*datastore],
             VolumeWork::Move { to } => {
-                // What is to end may have been about one that is gone.
+                // A cancelled move must be able to finish even if its target datastore is
+                // unreachable.
                 let needed =
                     |to: &DatastoreId| !self.cancelled || streams::reach(self.around, *to).is_ok();
                 home.into_iter().chain(Some(*to).filter(needed)).collect()
@@ -209,7 +212,7 @@ impl VolumeJobRunner<'_> {
                 let work = async |disk: Option<&dyn OpenDisk>| {
                     self.back_up(self.made(disk)?, store, name, *keep).await
                 };
-                // Readers may have it.
+                // Fall back to read-only access, because readers may have the disk open.
                 self.with_disk(&[true, false], work).await
             }
             VolumeWork::Revert { snapshot } => {
@@ -222,7 +225,8 @@ impl VolumeJobRunner<'_> {
                 }
             }
             VolumeWork::Restore { store, backup } => {
-                // A disk that is there stays open until the end, so that nobody else takes it.
+                // Keep an existing disk open until the restore ends, so that no other process can
+                // open it.
                 let work = async |_: Option<&dyn OpenDisk>| self.restore(store, backup).await;
                 let (done, before) = self.with_disk(&[true], work).await;
                 let snapshots = if done.is_ok() { Some(Vec::new()) } else { before };
@@ -241,8 +245,9 @@ impl VolumeJobRunner<'_> {
         }
     }
 
-    /// Does `work` with the disk, if there is one, while nothing else goes on in it. `ways`: whether it is
-    /// opened for writing where no machine has it, the best first.
+    /// Runs `work` with the volume's disk, or with `None` if there is no disk, and cleans up
+    /// pending disk operations before and after. If no VM has the disk, it is opened in the first
+    /// of `write_modes` that succeeds (`true` is read-write).
     async fn with_disk(
         &self,
         ways: &[bool],
@@ -284,7 +289,7 @@ impl VolumeJobRunner<'_> {
         loop {
             for writes in ways {
                 match self.around.hypervisor.open(&self.disk(*writes)?).await {
-                    // Who had it until now may have written or moved it.
+                    // Check again: the previous holder may have written or moved the disk.
                     Ok(disk) => return Ok(self.has_disk().await?.then_some(disk)),
                     Err(LaunchError::DiskInUse(_)) => {}
                     Err(error) => return Err(failed(error)),
@@ -297,8 +302,8 @@ impl VolumeJobRunner<'_> {
         }
     }
 
-    /// An error if it was written under a higher epoch, is elsewhere by now, or has half of two
-    /// contents and is not to get another one.
+    /// Returns whether the disk exists. Fails if it was written under a higher epoch, has been
+    /// moved elsewhere, or is partially reverted and this job will not repair it.
     async fn has_disk(&self) -> Result<bool, VolumeJobError> {
         let (home, epoch) = (self.home()?, self.volume.epoch);
         let goal = if let VolumeWork::Move { to } = self.work { Some(*to) } else { None };
@@ -318,7 +323,8 @@ impl VolumeJobRunner<'_> {
         blocking(look).await.map_err(failed)
     }
 
-    /// Ends what this node, or one that died, has begun in the process that has the disk.
+    /// Ends the backup exports and mirror jobs that this node, or a crashed node, started in the
+    /// process that has the disk open.
     async fn settle(&self, disk: &dyn OpenDisk) -> Result<(), VolumeJobError> {
         let home = self.home()?;
         let moved = blocking(move || markers::moved_to(&home)).await.map_err(failed)?.is_some();
@@ -335,7 +341,8 @@ impl VolumeJobRunner<'_> {
         ended.and(hidden).map_err(failed)
     }
 
-    /// What fails because the machine ends is no end of the job, nor is anything once the volume was moved.
+    /// Decides whether a failure is permanent. It is retryable if the VM has stopped, or if the
+    /// volume's move has already been committed.
     async fn judge(&self, why: String) -> VolumeJobError {
         let lost = match &self.run {
             None => false,
@@ -350,7 +357,7 @@ impl VolumeJobRunner<'_> {
         let moved = match (self.work, self.home()) {
             (VolumeWork::Move { to }, Ok(home)) => {
                 let moved = blocking(move || markers::moved_to(&home)).await;
-                // What cannot be read may say so.
+                // An unreadable marker may record the move, so assume that it does.
                 moved.map_or(true, |moved| moved == Some(*to))
             }
             _ => false,
@@ -358,7 +365,7 @@ impl VolumeJobRunner<'_> {
         if lost || moved { VolumeJobError::Again(why) } else { VolumeJobError::Failed(why) }
     }
 
-    /// Its directory on a datastore.
+    /// Returns the datastore and the volume's directory on it.
     pub fn place_on(
         &self,
         datastore: DatastoreId,
@@ -378,7 +385,7 @@ impl VolumeJobRunner<'_> {
         }
     }
 
-    /// Where its record has it.
+    /// Returns the volume's directory on the datastore that its record names.
     pub fn home(&self) -> Result<PathBuf, VolumeJobError> {
         let datastore =
             self.volume.datastore().ok_or_else(|| "the volume is not a disk volume".to_owned())?;
@@ -406,7 +413,8 @@ impl VolumeJobRunner<'_> {
         }
     }
 
-    /// Nothing is written to the disk meanwhile, and what is in it is whole.
+    /// Runs `work` with the volume's file system frozen, so that the disk is consistent and
+    /// receives no writes.
     async fn frozen<T, E: Error + 'static>(
         &self,
         work: impl Future<Output = Result<T, E>>,
@@ -461,7 +469,7 @@ impl VolumeJobRunner<'_> {
     }
 }
 
-/// Off the thread of the streams.
+/// Runs `work` on the blocking thread pool, off the streams' thread.
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {

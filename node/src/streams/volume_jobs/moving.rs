@@ -36,10 +36,11 @@ use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// Copied in one go; who leaves is heard in between.
+/// Maximum number of bytes copied per step. A client disconnect is noticed between steps.
 const STEP: u64 = 64 << 20;
 
-/// `disk`: `None` if there is none yet. One that a machine has goes on with the copy when it is settled.
+/// Moves the volume to the datastore `to`. `disk` is `None` if the volume has no disk yet. A VM
+/// that has the disk switches to the copy in the clean-up after this function.
 pub(crate) async fn run_move(
     job: &VolumeJobRunner<'_>,
     disk: Option<&dyn OpenDisk>,
@@ -78,7 +79,7 @@ pub(crate) async fn run_move(
     Ok(String::new())
 }
 
-/// For a machine that still has the old disk, and whose copy is not complete.
+/// Undoes a committed move. Applies when the VM still uses the old disk and the copy is incomplete.
 pub(crate) async fn roll_back(
     job: &VolumeJobRunner<'_>,
     to: DatastoreId,
@@ -90,7 +91,8 @@ pub(crate) async fn roll_back(
     };
     blocking(decide).await.map_err(failed)?;
     let described = job.place_on(to).map(|(_, target)| target.join(DESCRIPTION_FILE));
-    // With this it would be taken for a volume, and not be cleared away. Its datastore may be what failed.
+    // With its description file, the copy would count as a volume and never be cleared. Removal is
+    // best effort, because the target datastore may be the cause of the failure.
     if let Ok(described) = described
         && let Err(error) = blocking(move || fs::remove_file(described)).await
     {
@@ -100,7 +102,7 @@ pub(crate) async fn roll_back(
     Ok(())
 }
 
-/// Makes the directory anew, unless a volume is there.
+/// Recreates the target directory. Fails if it already holds a volume.
 fn begin(datastore: &Datastore, old: &Path, new: &Path) -> io::Result<()> {
     if new.join(DESCRIPTION_FILE).try_exists()? && moved_to(new)?.is_none() {
         let new = new.display();
@@ -115,7 +117,8 @@ fn begin(datastore: &Datastore, old: &Path, new: &Path) -> io::Result<()> {
     }
 }
 
-/// Afterwards both disks are the same, and stay so until the machine that has it, if one has, is let go on.
+/// Copies the disk. Afterwards both disks are identical. If a VM has the disk, it is left paused,
+/// so they stay identical until it resumes.
 async fn fill(
     job: &VolumeJobRunner<'_>,
     disk: &dyn OpenDisk,
@@ -124,7 +127,7 @@ async fn fill(
 ) -> Result<(), VolumeJobError> {
     let client = job.client;
     if job.run.is_none() {
-        // It is open, so nobody writes it.
+        // This job holds the disk open, so no other process can write to it.
         return copy_file(from, copy, client).await.map_err(VolumeJobError::Failed);
     }
     let snapshots = disk.snapshots().await.map_err(failed)?;
@@ -140,12 +143,12 @@ async fn fill(
     let tell = |done: Bytes, all: Bytes| client.tell(done, all);
     let mirroring = async { disk.mirror(&copy, &tell).await.map_err(|error| with_causes(&error)) };
     client.while_there(mirroring).await?;
-    // So that no guest stands still for it.
+    // Sync before pausing the VM, so that the sync does not add to the guest's downtime.
     blocking(move || File::open(copy)?.sync_all()).await.map_err(failed)?;
     disk.halt().await.map_err(failed)
 }
 
-/// Copies all but holes.
+/// Copies a file, skipping holes.
 async fn copy_file(from: PathBuf, to: PathBuf, client: &JobClient) -> Result<(), String> {
     let shown = to.display().to_string();
     let failed = |error: io::Error| format!("cannot copy the disk to {shown}: {error}");
@@ -168,7 +171,8 @@ async fn copy_file(from: PathBuf, to: PathBuf, client: &JobClient) -> Result<(),
     client.while_there(copying).await
 }
 
-/// Copies the next data from `at` on; answers up to where the copy is the same then.
+/// Copies the next data extent at or after `at`. Returns the offset up to which the copy is then
+/// complete.
 fn copy_next(from: &File, mut to: &File, at: u64, size: u64) -> io::Result<u64> {
     let start = match seek(from, SeekFrom::Data(at)) {
         // The rest is a hole.

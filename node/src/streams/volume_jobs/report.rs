@@ -6,9 +6,9 @@
 
 use berth_model::volume::{JobReport, JobState, SNAPSHOTS_MAX, VolumeSnapshot};
 
-/// Longest name that anything has, in bytes.
+/// Maximum length of any name, in bytes.
 const NAME_MAX: usize = 255;
-/// Longest text that the cell keeps, in characters.
+/// Maximum length of a message that the cell stores, in characters.
 const MESSAGE_MAX: usize = 500;
 
 pub fn report(end: JobState, mut snapshots: Option<Vec<VolumeSnapshot>>) -> JobReport {
@@ -34,8 +34,8 @@ pub fn report(end: JobState, mut snapshots: Option<Vec<VolumeSnapshot>>) -> JobR
     JobReport { state, snapshots }
 }
 
-/// Leaves those that the cell keeps, and answers how many others there were. Once some are dropped, others take
-/// their place in the list.
+/// Keeps only the snapshots that the cell can store, and returns the number omitted. Omitted
+/// snapshots appear in the list once others have been deleted.
 pub fn keep_known(snapshots: &mut Vec<VolumeSnapshot>) -> usize {
     let all = snapshots.len();
     snapshots.retain(|snapshot| is_name(&snapshot.name));
@@ -43,7 +43,7 @@ pub fn keep_known(snapshots: &mut Vec<VolumeSnapshot>) -> usize {
     all - snapshots.len()
 }
 
-/// As the cell has it for all that people name.
+/// Applies the cell's rules for user-chosen names.
 fn is_name(name: &str) -> bool {
     name.len() <= NAME_MAX
         && name.starts_with(|c: char| c.is_ascii_alphanumeric())

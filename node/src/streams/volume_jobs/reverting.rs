@@ -17,7 +17,7 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
-/// It is whole.
+/// Removes the revert marker, once the disk is consistent again.
 pub(super) fn end(directory: &Path) -> io::Result<()> {
     match fs::remove_file(directory.join(BEGUN_FILE)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -26,7 +26,7 @@ pub(super) fn end(directory: &Path) -> io::Result<()> {
 }
 
 impl VolumeJobRunner<'_> {
-    /// With marks in it a disk cannot be reverted.
+    /// Prepares a revert by removing the dirty bitmaps. A disk that has bitmaps cannot be reverted.
     pub(super) async fn begin_revert(&self, disk: &dyn OpenDisk, snapshot: &str) -> JobNote {
         if self.cancelled && !self.has_begun(snapshot).await? {
             return Err(VolumeJobError::Failed(CANCELLED.to_owned()));
@@ -36,7 +36,7 @@ impl VolumeJobRunner<'_> {
         Ok(String::new())
     }
 
-    /// Whether an earlier attempt may have changed the disk.
+    /// Returns whether an earlier attempt may have changed the disk.
     async fn has_begun(&self, snapshot: &str) -> Result<bool, VolumeJobError> {
         let home = self.home()?;
         let begun = blocking(move || begun(&home)).await.map_err(failed)?;

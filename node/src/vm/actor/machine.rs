@@ -25,15 +25,16 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-/// News that wait for the actor; the link reads no more meanwhile.
+/// Capacity of the queue of guest events. The guest link stops reading while it is full.
 const GUEST_EVENTS: usize = 32;
-/// Between attempts to find out what an earlier node left.
+/// Delay between attempts to determine the state that a previous node process left.
 const ADOPT_RETRY: Duration = Duration::from_secs(1);
-/// How long a disk may be held by another host whose run is just going down, or that looks into its files,
-/// see [`crate::agent::Visit`], and says nothing any more.
+/// How long to wait for a disk that another host holds, for example while its run shuts down. The
+/// timeout restarts whenever an inspection on that host refreshes its marker (see
+/// [`crate::agent::Visit`]).
 const DISK_TIMEOUT: Duration = Duration::from_secs(8);
 const DISK_RETRY: Duration = Duration::from_millis(250);
-/// In characters. The guest's text enters the replicated log.
+/// Maximum length of a flush error, in characters. The guest's text enters the replicated log.
 const FLUSH_ERROR_MAX: usize = 300;
 
 impl VmActor {
@@ -47,7 +48,7 @@ impl VmActor {
             loop {
                 match find_previous_run(&settings, &plan, hypervisor.as_ref()).await {
                     Ok(found) => return found,
-                    // What is not known to be gone may run, so nothing else is safe but to look again.
+                    // The VM may still be running, so the only safe action is to retry.
                     Err(error) => {
                         let container = settings.container;
                         tracing::error!(%container, %error,
@@ -63,7 +64,8 @@ impl VmActor {
                 actor.metrics.began("adopted");
                 actor.vm_launched(machine, context);
             }
-            // One that was to be moved has run, whatever is left of it.
+            // A run that took part in a migration has been launched, even if no trace of it
+            // remains.
             let has_run = actor.migrated.is_some() && matches!(left, PreviousState::Nothing { .. });
             let left = if has_run { PreviousState::Nothing { launched: true } } else { left };
             actor.event(LifecycleEvent::Left(left), context);
@@ -106,7 +108,7 @@ impl VmActor {
         let wait =
             async move { (hypervisor.begin_start(&plan).await, hypervisor.boot_slot().await) };
         context.spawn(wait.into_actor(self).map(|(start, slot), actor, context| {
-            // Given back at once if the run does not want it any more, see `show`.
+            // `publish_state` releases both at once if the run no longer needs them.
             (actor.start, actor.slot) = (Some(start), Some(slot));
             actor.event(LifecycleEvent::Machine(HypervisorEvent::SlotTaken), context);
         }));
@@ -156,7 +158,7 @@ impl VmActor {
         self.metrics.machine_runs(true);
         self.machine.send_replace(Some(machine.clone()));
         self.weigh(context);
-        // The switch gets to know of it while it boots; of one that an earlier node left it knows.
+        // Register the VM with the switch while it boots. The switch already knows an adopted VM.
         if !self.adopted {
             self.plug();
         }
@@ -204,7 +206,7 @@ impl VmActor {
         self.receive_guest_event(heard, context);
     }
 
-    /// Waits for the next piece of news, and then for the one behind it.
+    /// Waits for the next guest event, handles it, and repeats.
     fn receive_guest_event(
         &mut self,
         mut heard: mpsc::Receiver<GuestEvent>,
@@ -322,7 +324,7 @@ impl VmActor {
         self.freeze(false, context);
     }
 
-    /// In order, even where the link is slow.
+    /// Queues a message for the guest agent. Messages stay in order even if the link is slow.
     pub(super) fn send_to_guest(&mut self, message: HostToGuest, context: &mut Context<Self>) {
         self.request(guest_link::GuestLinkRequest::Say(message), context);
     }
@@ -334,7 +336,7 @@ impl VmActor {
     ) {
         if let Err(mpsc::error::TrySendError::Full(request)) = self.requests.try_send(request) {
             let requests = self.requests.clone();
-            // Without a link there is nobody to tell, and the deadlines go on counting.
+            // If the link has closed, drop the request. The lifecycle's timeouts still apply.
             let send = async move { drop(requests.send(request).await) };
             context.spawn(send.into_actor(self));
         }
@@ -350,11 +352,11 @@ impl VmActor {
 
     pub(super) fn power_off(&mut self, context: &mut Context<Self>) {
         let Some(machine) = self.machine.borrow().clone() else { return };
-        // What the agent says of an end it says when the disks are unmounted.
+        // The guest agent reports an exit only after it has unmounted the disks.
         let at_rest =
             matches!(self.state, LifecycleState::Ending { cause: PowerOffCause::Known(_) });
         self.marks.end = Some(Instant::now());
-        // Its end comes as an event of its own.
+        // The VM's exit arrives as a separate event.
         if !at_rest {
             let off = async move { machine.power_off().await };
             context.spawn(off.into_actor(self));
@@ -372,14 +374,15 @@ impl VmActor {
         }));
     }
 
-    /// Looks at what the machine costs and whether it goes on, and at files that its guest can make grow.
+    /// Periodic check: records the VM's resource usage, handles disk errors and stalls, and trims
+    /// the files that the guest can grow.
     pub(super) fn look(&mut self, context: &mut Context<Self>) {
         let Some(machine) = self.machine.borrow().clone() else { return };
         if let Some(usage) = machine.usage() {
             let (name, cpu) = (&self.settings.order.name, usage.cpu.as_secs_f64());
             self.metrics.hypervisor_used(&self.container, name, cpu, usage.resident.0);
         }
-        // Disks and log may be another host's any moment.
+        // During a migration, another host may take over the disks and the log at any moment.
         if !matches!(*self.whereabouts.borrow(), RunOwner::Here) {
             return;
         }
@@ -402,7 +405,7 @@ impl VmActor {
                     not be written; retrying; check the datastore's free space and run `berth \
                     doctor`");
                 actor.metrics.stalled();
-                // Its clock stood still.
+                // The guest's clock stopped during the pause, so set it again.
                 actor.send_to_guest(guest_link::time(), context);
             }
         }));

@@ -19,14 +19,15 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Between attempts to find a machine, and to have one go on.
+/// Delay between attempts to find an existing VM, and between attempts to resume a paused VM.
 const RETRY: Duration = Duration::from_secs(1);
 
 /// A migration to resolve before the actor owns a run that this node process did not start.
 pub enum PendingMigration {
-    /// It is to come; with where its image's base disk would be on each datastore.
+    /// An incoming migration, with the path that the image's base disk would have on each
+    /// datastore.
     Ordered(MigrationDirective, BTreeMap<DatastoreId, PathBuf>),
-    /// The last that an earlier node had begun, and may have seen through.
+    /// The last migration that a previous node process started. It may already have completed.
     Begun(MigrationRole),
 }
 
@@ -67,7 +68,7 @@ impl VmActor {
             self.machine.borrow().clone(),
             self.wished.clone(),
         );
-        // The host that owns the run afterwards resumes forwarding where this one stops.
+        // The host that owns the run afterwards resumes syslog forwarding where this host stops.
         let stopped = self.stop_forwarding();
         let settle = async move {
             stopped.await;
@@ -84,7 +85,7 @@ impl VmActor {
         }));
     }
 
-    /// Ends in what is left of the run.
+    /// Resolves a pending migration, then reports the run's previous state to the lifecycle.
     pub(super) fn settle_first(
         &mut self,
         unsettled: PendingMigration,
@@ -119,7 +120,7 @@ impl VmActor {
         }));
     }
 
-    /// Nothing of the run is this host's any more.
+    /// Releases the guest link and the NIC socket of a run that has migrated to another host.
     pub(super) fn leave(&mut self) {
         if let Some(link) = self.link.take() {
             link.abort();
@@ -139,7 +140,7 @@ impl VmActor {
         AbortConditions::new(order.clone(), self.wished.clone(), self.ends.subscribe())
     }
 
-    /// Tells it; answers whether the run is this host's.
+    /// Logs and reports the migration's outcome. Returns whether this host owns the run.
     fn settled(
         &mut self,
         outcome: MigrationResult,
@@ -171,7 +172,7 @@ impl VmActor {
         side.keeps(decision)
     }
 
-    /// A machine that this actor did not have until now.
+    /// Takes ownership of a VM that this actor did not launch.
     fn take_over(
         &mut self,
         machine: Arc<dyn RunningVm>,
@@ -186,7 +187,7 @@ impl VmActor {
             if let Some(queues) = &mut self.queues {
                 queues.inherited = Some((party.part.order.number, link));
             }
-            // Those who were attached at the source.
+            // Keep the output for the clients that were attached at the source.
             self.await_late_readers(context);
             self.announce(machine, context);
         }
@@ -197,7 +198,7 @@ impl VmActor {
     }
 
     fn resumes_here(&mut self, party: &MigrationParticipant, context: &mut Context<Self>) {
-        // Its clock may have stood still.
+        // The guest's clock may have stopped while the VM was paused.
         self.send_to_guest(guest_link::time(), context);
         let Some(machine) = party.machine.clone().filter(|_| party.is_stuck) else { return };
         let urge = async move {
@@ -215,7 +216,8 @@ impl VmActor {
     }
 }
 
-/// What an earlier node left; what is not known to be gone may run.
+/// Finds a VM that a previous node process left. Retries on errors, because the VM may still be
+/// running.
 async fn find(hypervisor: &dyn Hypervisor, plan: &LaunchPlan) -> Option<Arc<dyn RunningVm>> {
     loop {
         match hypervisor.adopt(&plan.run_directory, &plan.name()).await {

@@ -35,10 +35,11 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
-/// Requests and pieces of stdin that wait for the link; who sends more waits.
+/// Queue capacities for requests and stdin chunks to the guest link. Senders wait while a queue is
+/// full.
 const REQUESTS: usize = 32;
 const STDIN_PIECES: usize = 4;
-/// Between looks at what the machine costs and at files that its guest makes grow.
+/// Interval between checks of the VM's resource usage and of the files that its guest can grow.
 const TICK: Duration = Duration::from_secs(10);
 
 pub fn spawn(
@@ -131,7 +132,8 @@ pub fn spawn(
         machine,
         let_go: false,
     };
-    // The handle's sender of requests is the one that counts; the actor's own is for its messages.
+    // The handle's request sender is the primary sender. The actor uses its clone only for its own
+    // messages.
     actor.start();
     handle
 }
@@ -146,13 +148,13 @@ struct VmActor {
     facts: VmFacts,
     metrics: VmMetrics,
     state: LifecycleState,
-    /// Taken when the actor starts.
+    /// The initial event, taken when the actor starts.
     first: Option<LifecycleEvent>,
     adopted: bool,
     wished: watch::Receiver<RunOrders>,
     obeyed: RunOrders,
     requests: mpsc::Sender<guest_link::GuestLinkRequest>,
-    /// Taken by the link.
+    /// Receiving ends of the guest link's queues, taken when the link starts.
     queues: Option<Queues>,
     link: Option<tokio::task::JoinHandle<()>>,
     slot: Option<BootSlot>,
@@ -163,39 +165,40 @@ struct VmActor {
     started_at: Option<Timestamp>,
     marks: PhaseTimestamps,
     phase: watch::Sender<VmPhase>,
-    /// As the agent said last.
+    /// Whether the container is frozen, as last reported by the guest agent.
     frozen: watch::Sender<bool>,
-    /// What its guest is set up with.
+    /// The network attachments with which the guest is configured.
     attachments: Option<Attachments>,
     leases: NicLeases,
-    /// As the agent said last.
+    /// The attached networks, as last reported by the guest agent.
     attached: watch::Sender<Option<BTreeSet<NetworkId>>>,
     health: watch::Sender<HealthReport>,
-    /// Up to where the guest may have written its log.
+    /// Log offset up to which the guest is allowed to write.
     log_credit: u64,
-    /// Of its log.
+    /// The clients attached to the run's log.
     readers: Readers,
-    /// What sends its output to syslog.
+    /// The task that forwards the run's output to syslog.
     forwarding: Option<tokio::task::JoinHandle<()>>,
     forwarding_stop: Option<oneshot::Sender<()>>,
-    /// Taken when it is looked for.
+    /// A migration whose outcome must be resolved first. Taken when the search for the run's
+    /// previous state begins.
     unsettled: Option<PendingMigration>,
-    /// The last migration that was begun here.
+    /// Number of the last migration that was started on this host.
     migrated: Option<MigrationNumber>,
     whereabouts: watch::Sender<RunOwner>,
-    /// Tells a migration that the run is to end.
+    /// Signals to a migration in progress that the run must end.
     ends: watch::Sender<bool>,
     /// The task that retries resuming a paused VM.
     urging: Option<SpawnHandle>,
-    /// The agent's last word.
+    /// The exit status that the guest agent reported.
     exited: Option<ExitStatus>,
-    /// Why the guest could not store its cached writes.
+    /// The reason why the guest could not flush its cached writes.
     flush_error: Option<String>,
     told_health: Option<Health>,
-    /// The state that the metrics show.
+    /// The state currently counted in the metrics.
     shown: Option<&'static str>,
     machine: watch::Sender<Option<Arc<dyn RunningVm>>>,
-    /// Every handle is gone.
+    /// All handles have been dropped.
     let_go: bool,
 }
 
@@ -286,7 +289,7 @@ impl VmActor {
         }
     }
 
-    /// Starts something that ends in an event.
+    /// Spawns `work` and feeds the event that it returns to the lifecycle.
     fn then(
         &mut self,
         context: &mut Context<Self>,
@@ -361,7 +364,7 @@ impl VmActor {
         }
     }
 
-    /// A part of the start is over.
+    /// Records the duration of the start phase that has just finished.
     fn took(&mut self, phase: &str) {
         let now = Instant::now();
         if let Some(part) = self.marks.part.replace(now) {
@@ -369,7 +372,7 @@ impl VmActor {
         }
     }
 
-    /// A part of the end is over.
+    /// Records the duration of the stop phase that has just finished.
     fn ended_part(&mut self, phase: &str) {
         let now = Instant::now();
         if let Some(part) = self.marks.end.replace(now) {

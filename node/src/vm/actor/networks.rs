@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 
-/// Between attempts to get an address.
+/// Delay between attempts to obtain a DHCP lease.
 const RETRY: Duration = Duration::from_secs(10);
 
 /// A run's connections to the switch and to its guest.
@@ -31,7 +31,7 @@ pub(super) struct NetworkAttachment {
     settings: Arc<VmSettings>,
     networks: Networks,
     facts: VmFacts,
-    /// A simulated machine has none.
+    /// The VM's NIC socket ID. `None` for a simulated VM.
     cable: Option<String>,
     attached: watch::Sender<Option<BTreeSet<NetworkId>>>,
 }
@@ -39,15 +39,15 @@ pub(super) struct NetworkAttachment {
 impl NetworkAttachment {
     fn plug(&self, attachments: &Attachments, leases: &NicLeases) {
         let Some(word) = &self.cable else { return };
-        // What is no address cannot be asked; the API refuses it.
+        // Skip entries that are not IP addresses. The API already rejects them.
         let dns = self.settings.order.spec.dns.iter().filter_map(|dns| dns.parse().ok());
         let Attachments { nics, ports, .. } = leases.fill(attachments);
         let container = self.settings.container;
         self.networks.plug(word, NicSocketSpec { container, nics, dns: dns.collect(), ports });
     }
 
-    /// Has the switch serve these NICs, and servers give them addresses. The guest begins without
-    /// what does not come in time.
+    /// Registers the NICs with the switch and obtains their DHCP leases. The guest starts without
+    /// any lease that does not arrive in time.
     async fn join(&self, attachments: &Attachments, leases: &mut NicLeases) {
         self.guard(attachments);
         leases.keep(attachments);
@@ -74,8 +74,8 @@ impl NetworkAttachment {
         self.await_switch().await;
     }
 
-    /// Notifies the keeper if the new attachments make the run exactly-one, as an address of its
-    /// own does. The keeper must learn this first.
+    /// Notifies the keeper if the new attachments make the run exactly-one, which happens when it
+    /// gets its own address. The keeper must be notified before the address is used.
     fn guard(&self, attachments: &Attachments) {
         let mut spec = ContainerSpec::clone(&self.settings.order.spec);
         let before = HaPolicy::of(&spec).promise;
@@ -88,17 +88,19 @@ impl NetworkAttachment {
         }
     }
 
-    /// Only a change is a fact.
+    /// Reports the leased address, but only if it differs from the recorded address.
     async fn report_lease(&self, nic: &Nic, address: Ipv4Addr) {
         if nic.address != address {
             let VmSettings { container, epoch, .. } = *self.settings;
             let fact = Fact::NicLeased { container, epoch, network: nic.network, address };
-            // Nobody listens only when the node ends; the next one asks again.
+            // This fails only while the node shuts down. The next node process requests the lease
+            // again.
             drop(self.facts.send(fact).await);
         }
     }
 
-    /// A container that nobody can reach yet is better than none.
+    /// Waits for the switch to serve the VM. A timeout only logs a warning, because a temporarily
+    /// unreachable container is better than a failed start.
     async fn await_switch(&self) {
         if let Some(word) = &self.cable
             && !self.networks.served(word).await
@@ -109,7 +111,8 @@ impl NetworkAttachment {
         }
     }
 
-    /// What is said to the guest, and what to do until it has answered.
+    /// Builds the `SetNics` request for the guest, and a future that publishes the attached
+    /// networks once the guest responds.
     fn ask(
         &self,
         attachments: &Attachments,
@@ -120,7 +123,7 @@ impl NetworkAttachment {
         let slots = attachments.nics.iter().map(|nic| (nic.slot, nic.network));
         let (slots, attached) = (slots.collect::<Vec<_>>(), self.attached.clone());
         let hear = async move {
-            // Without an answer the machine is at its end.
+            // The response is dropped only if the VM is stopping.
             let Ok(set) = answered.await else { return };
             let has = slots.into_iter().filter(|(slot, _)| set.contains(slot));
             attached.send_replace(Some(has.map(|(_, network)| network).collect()));
@@ -130,7 +133,7 @@ impl NetworkAttachment {
 }
 
 impl VmActor {
-    /// `None` without a machine.
+    /// Returns `None` if there is no VM.
     fn attachment(&self) -> Option<NetworkAttachment> {
         let cable = self.machine.borrow().as_ref()?.cable();
         Some(NetworkAttachment {
@@ -142,7 +145,8 @@ impl VmActor {
         })
     }
 
-    /// As soon as there is a machine, with the newest order. `None` if it is on no networks at all.
+    /// Registers the VM with the switch, using the latest ordered attachments. Returns `None` if
+    /// there is no VM or the container has no network attachments.
     pub(super) fn plug(&mut self) -> Option<(NetworkAttachment, Attachments)> {
         let ordered = || self.settings.order.spec.network.attachments().cloned();
         let attachments = self.wished.borrow().attachments.clone().or_else(ordered)?;
@@ -152,10 +156,11 @@ impl VmActor {
         Some((way, attachments))
     }
 
-    /// Of a machine that came from another host: the switch is told at once, and then its guest tells its neighbours.
+    /// Registers a VM that has migrated to this host with the switch, and then has its guest
+    /// announce itself to its neighbours.
     pub(super) fn announce(&mut self, machine: Arc<dyn RunningVm>, context: &mut Context<Self>) {
         let Some((way, _)) = self.plug() else { return };
-        // What its guest was told is not known here.
+        // This host does not know how the guest's NICs were configured.
         self.attachments = None;
         let announce = async move {
             way.await_switch().await;
@@ -179,7 +184,8 @@ impl VmActor {
         })
     }
 
-    /// Just before the guest's setup, which takes it.
+    /// Sends the NIC configuration. Call this just before the setup message, because the guest
+    /// applies it during setup.
     pub(super) fn send_nics(&mut self, context: &mut Context<Self>) {
         let (Some(way), Some(attachments)) = (self.attachment(), &self.attachments) else { return };
         let (request, hear) = way.ask(attachments, &self.leases);
@@ -206,8 +212,8 @@ impl VmActor {
     }
 }
 
-/// Applies orders in sequence, so the latest one wins. Returns when the order channel closes.
-/// `told` is `None` for a guest that an earlier node process set up.
+/// Applies orders in sequence, so the latest order wins. Returns when the order channel closes.
+/// `configured` is `None` for a guest that an earlier node process set up.
 async fn keep_attached(
     way: NetworkAttachment,
     mut told: Option<(Attachments, NicLeases)>,

@@ -11,23 +11,27 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-/// What the console of a guest may grow to before it is emptied.
+/// Size at which a guest's console file is truncated.
 const CONSOLE_MAX: u64 = 1 << 20;
-/// The log may be so much larger than the agent's credit before its guest is held for hostile.
+/// Bytes by which the log may exceed the guest agent's credit before the guest is treated as
+/// hostile.
 const LOG_SLACK: u64 = 1 << 20;
-/// What is kept of output that is only for those who are attached.
+/// Bytes of output kept for attached clients when logging is disabled.
 const ATTACHED_ONLY: u64 = 1 << 20;
-/// So long after a start those come who want all of its output, from schedulers that hear of it late.
+/// How long after a start the beginning of the output is kept, for clients whose scheduler learns
+/// of the start late.
 const LATE_READER_GRACE: Duration = Duration::from_secs(30);
-/// Between looks for the end of a log, which is there within moments unless its datastore is full.
+/// Polling interval for the log's final record, which appears within moments unless the datastore
+/// is full.
 const LOG_RETRY: Duration = Duration::from_millis(5);
-/// A datastore that does not answer within this is not asked whether a process has ended.
+/// Timeout for checking the log for an exit record. On timeout, the record counts as absent.
 const LOOK_LIMIT: Duration = Duration::from_secs(5);
-/// A syslog server that takes nothing for so long holds up no migration, and may get some lines twice.
+/// Maximum time for which a stalled syslog server can delay a migration. After a timeout, the
+/// server may get some lines twice.
 const FORWARDING_LIMIT: Duration = Duration::from_secs(2);
 
 impl VmActor {
-    /// Looks at files that a guest can make grow.
+    /// Trims the files that a guest can grow: its console file and its log.
     pub(super) fn trim(&mut self, context: &mut Context<Self>) {
         let log = self.plan.log.clone();
         let (most, patience, readers) =
@@ -47,7 +51,8 @@ impl VmActor {
         }));
     }
 
-    /// What was trimmed away may be written again, and no more than that.
+    /// Grants the guest new log credit equal to the trimmed amount, and reports an overflow if the
+    /// guest exceeded its credit.
     fn log_is(&mut self, extent: LogExtent, context: &mut Context<Self>) {
         let LogExtent { begins, length } = extent;
         let name = &self.settings.order.name;
@@ -62,7 +67,8 @@ impl VmActor {
         }
     }
 
-    /// How much output is kept, of a run and of those before it.
+    /// Returns the number of output bytes to keep. The limit applies to this run and, separately,
+    /// to all earlier runs together.
     pub(super) fn log_most(&self) -> u64 {
         let most = self.reader_lag_max();
         match &self.settings.order.spec.log {
@@ -72,26 +78,26 @@ impl VmActor {
         }
     }
 
-    /// How far behind one who is attached may stop reading and still be waited for.
+    /// Returns how many bytes a stalled attached client may lag and still hold back trimming.
     fn reader_lag_max(&self) -> u64 {
-        // Less than the credit, or a chatty process would wait for each look.
+        // Stay below the credit, or a process with much output would block until every trim.
         self.hypervisor.log_limit().0 / 4 * 3
     }
 
-    /// Keeps the beginning for those who are about to be attached.
+    /// Keeps the beginning of the output for clients that are about to attach.
     pub(super) fn await_late_readers(&mut self, context: &mut Context<Self>) {
         let place = self.readers.attach();
         context.run_later(LATE_READER_GRACE, move |_, _| drop(place));
     }
 
-    /// To a syslog server, if that was asked for and is not done already.
+    /// Starts forwarding output to a syslog server, if that is configured and not already running.
     pub(super) fn forward_output(&mut self) {
         let settings = &self.settings;
         if let (LogDriver::Syslog(to), None) = (&settings.order.spec.log, &self.forwarding) {
             let (directory, readers) = (settings.directory.clone(), self.readers.clone());
             let (epoch, named) = (settings.epoch, self.hypervisor.syslog().names(&to.server));
             let (stop, stopped) = oneshot::channel();
-            // It outlives this actor, and is not stopped by its end.
+            // Forwarding outlives this actor, so a dropped sender must not stop it.
             let stopped = async {
                 if stopped.await.is_err() {
                     std::future::pending::<()>().await;
@@ -103,10 +109,11 @@ impl VmActor {
         }
     }
 
-    /// Until no more output goes to a syslog server from here, and it is written down how far it did.
+    /// Stops syslog forwarding. The future completes once forwarding has ended and its offset is
+    /// saved.
     pub(super) fn stop_forwarding(&mut self) -> impl Future<Output = ()> + use<> {
         let (forwarding, stop) = (self.forwarding.take(), self.forwarding_stop.take());
-        // It may have ended by itself.
+        // The forwarder may already have finished.
         let _ = stop.map(|stop| stop.send(()));
         async move {
             if let Some(mut forwarding) = forwarding
@@ -117,7 +124,7 @@ impl VmActor {
         }
     }
 
-    /// Whether the log has the process's end, though its machine still runs.
+    /// Checks whether the log contains the process's exit record while the VM is still running.
     pub(super) fn look_for_end(&mut self, context: &mut Context<Self>) {
         let log = self.plan.log.clone();
         self.then(context, async move {
@@ -127,7 +134,8 @@ impl VmActor {
         });
     }
 
-    /// Of a guest that has given all of it out: what the hypervisor could not write yet goes with its power.
+    /// Waits until the log contains all output that the guest has sent, because powering off loses
+    /// whatever the hypervisor has not yet written. Returns `false` on timeout.
     pub(super) fn await_log(&self) -> impl Future<Output = bool> + use<> {
         let (log, status) = (self.plan.log.clone(), self.exited);
         let until = Instant::now() + self.hypervisor.deadlines().end;

@@ -8,7 +8,8 @@ use berth_model::{Fact, HealthReport, Timestamp};
 use std::io;
 use std::time::Duration;
 
-/// The end of a run is told though its datastore hangs: it waits so long for each answer from there.
+/// Timeout for each datastore operation, so that a run's end is reported even if its datastore
+/// hangs.
 const DATASTORE_TIMEOUT: Duration = Duration::from_secs(30);
 
 async fn with_datastore_timeout<T>(work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
@@ -32,13 +33,14 @@ impl VmActor {
             verdict,
         };
         let directory = self.settings.directory.clone();
-        // Of one that is removed when it ends nobody asks after a loss of power.
+        // An auto-removed container's exit status is never needed after a power loss.
         let durable = !self.settings.order.spec.auto_remove;
         self.then(context, async move {
             let container = exit.container;
             let record = move || records::record_exit(&directory, &exit, durable);
             if let Err(error) = with_datastore_timeout(off_thread(record)).await {
-                // It is told all the same; a later node finds it in the log, if it was the process's own.
+                // The exit is still reported. A later node process finds it in the log, if the
+                // container's process exited by itself.
                 tracing::error!(%container, %error, "cannot record a run's exit status");
             }
             LifecycleEvent::Chore(TaskEvent::Recorded)
@@ -68,7 +70,8 @@ impl VmActor {
         self.queue_report(Fact::VmStarted { container, epoch, started_at: at }, context);
     }
 
-    /// Only a change is a fact; what each check said stays here.
+    /// Stores a health check result on this node, and reports a fact only if the health status
+    /// changed.
     pub(super) fn checked(&mut self, report: HealthReport, context: &mut Context<Self>) {
         let health = report.health;
         self.health.send_replace(report);
@@ -96,9 +99,9 @@ impl VmActor {
         self.ended_part("record");
         // Unplug before reporting, because the report frees the run's addresses for reuse.
         self.networks.unplug(&self.settings.run_directory);
-        // Also of an end that could not be written down.
+        // This also ends the readers when the exit could not be recorded.
         self.readers.end();
-        // It may have come while no node was there.
+        // The run may have produced output and ended while no node was running.
         self.forward_output();
         let kind = match verdict.kind {
             lifecycle::RunOutcomeKind::Exited => "exited",
@@ -110,7 +113,7 @@ impl VmActor {
         self.queue_report(exit.fact(), context);
     }
 
-    /// One at a time, in order.
+    /// Queues a fact. Facts are sent one at a time, in order.
     pub(super) fn queue_report(&mut self, fact: Fact, context: &mut Context<Self>) {
         self.outbox.push_back(fact);
         if !self.telling {
@@ -128,7 +131,8 @@ impl VmActor {
         };
         self.telling = true;
         let facts = self.facts.clone();
-        // Nobody listens only when the node ends; the next one tells it from the record.
+        // This fails only while the node shuts down. The next node process reports the fact from
+        // the saved record.
         let send = async move { drop(facts.send(fact).await) };
         context
             .spawn(send.into_actor(self).map(|(), actor, context| actor.send_next_report(context)));
@@ -147,9 +151,10 @@ impl VmActor {
         self.then(context, async move {
             match forwarding {
                 None => clean.await,
-                // Where a run directory is left, the next node sends the rest.
+                // Keep the run directory until forwarding ends, so that the next node process can
+                // send the rest.
                 Some(forwarding) => drop(tokio::spawn(async move {
-                    // It panics nowhere, and nobody ends it before its time.
+                    // The task neither panics nor is aborted.
                     let _ = forwarding.await;
                     clean.await;
                 })),

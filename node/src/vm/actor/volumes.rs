@@ -15,9 +15,9 @@ use std::io;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 
-/// A guest that copies what the image has into its volumes gets so many times the time for its setup.
+/// Multiplier for the setup timeout of a guest that copies image content into its volumes.
 const FILLING: u32 = 5;
-/// Between attempts to give a volume room.
+/// Delay between attempts to grow a volume.
 const RETRY: Duration = Duration::from_secs(10);
 
 pub(super) fn deadlines(usual: Deadlines, spec: &ContainerSpec) -> Deadlines {
@@ -35,8 +35,8 @@ pub(super) fn deadlines(usual: Deadlines, spec: &ContainerSpec) -> Deadlines {
     Deadlines { setup, end, ..usual }
 }
 
-/// Ends a machine whose guest has put its disks to rest. What changed in a volume since its last backup is kept
-/// only by a hypervisor that ends in order.
+/// Stops a VM whose guest has unmounted its disks. A VM that writes a volume needs an orderly
+/// hypervisor shutdown, which saves the dirty bitmaps for incremental backups.
 pub(super) async fn cut_power(machine: &dyn RunningVm, volumes: &[VolumeDisk]) {
     if volumes.iter().any(|disk| disk.writes) {
         machine.power_off().await;
@@ -46,7 +46,7 @@ pub(super) async fn cut_power(machine: &dyn RunningVm, volumes: &[VolumeDisk]) {
 }
 
 impl VmActor {
-    /// Says why its guest may not mount them, if that is so.
+    /// Claims the run's volumes. An error is the reason why the guest may not mount them.
     pub(super) fn claim_volumes(&self) -> impl Future<Output = io::Result<()>> + use<> {
         let settings = self.settings.clone();
         off_thread(move || {
@@ -92,7 +92,7 @@ async fn keep_grown(
                 all = false;
                 continue;
             }
-            // Without a link the machine is at its end.
+            // The link is closed only if the VM is stopping.
             drop(
                 requests
                     .send(GuestLinkRequest::Say(HostToGuest::GrowVolume { volume, size }))
@@ -129,10 +129,10 @@ mod tests {
         assert_eq!(deadlines(usual, &spec), usual);
     }
 
-    /// No disk of a [`Witness`] grows so far.
+    /// [`FakeVm`] refuses to grow a disk to this size.
     const TOO_LARGE: Bytes = Bytes::gib(4);
 
-    /// Remembers what was done to it.
+    /// A fake VM that records the operations called on it.
     #[derive(Default)]
     struct Witness(Mutex<Vec<&'static str>>);
 

@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 impl GuestLinkTask {
-    /// Whether the channel is in step.
+    /// Processes bytes from the agent. Returns whether the channel is still in sync.
     pub(super) async fn receive(
         &mut self,
         bytes: &[u8],
@@ -60,7 +60,8 @@ impl GuestLinkTask {
                 Some(GuestEvent::Ready { kernel, agent, uptime, standing })
             }
             GuestToHost::Started { .. } => {
-                // Repeated news of a process that ran before this node did change nothing.
+                // Ignore a repeated `Started` message for a process that is already known to be
+                // running.
                 if !self.running {
                     self.started(0, STDIN_WINDOW);
                 }
@@ -75,7 +76,7 @@ impl GuestLinkTask {
             GuestToHost::Stats(sample) => {
                 self.asked = None;
                 for waiting in self.samples.drain(..) {
-                    // Who asked may have left.
+                    // The requester may have dropped its receiver.
                     let _ = waiting.send((*sample).clone());
                 }
                 Some(GuestEvent::Sample(*sample))
@@ -95,26 +96,27 @@ impl GuestLinkTask {
                 None
             }
             GuestToHost::VolumeFrozen { volume, frozen } => {
-                // One that is to go on may have been told to stand still again just before.
+                // A thaw request must not be answered by the confirmation of a freeze that was
+                // requested just before it.
                 let heard = |(asked, still, _): &mut (VolumeId, bool, _)| {
                     *asked == volume && (*still || !frozen)
                 };
                 for (_, _, answer) in self.freezes.extract_if(.., heard) {
-                    // As above.
+                    // The requester may have dropped its receiver.
                     let _ = answer.send(frozen);
                 }
                 None
             }
             GuestToHost::NicsSet { slots } => {
                 if let Some(answer) = self.nics.pop_front() {
-                    // As above.
+                    // The requester may have dropped its receiver.
                     let _ = answer.send(slots);
                 }
                 None
             }
-            // Of a machine that was nobody's yet.
+            // Sent only by a template or spare VM that has no container yet.
             GuestToHost::Rehearsed => None,
-            // `hear` serves it, since it waits for a file.
+            // Handled in `receive`, because it must wait for file I/O.
             GuestToHost::ReadModule(_) => None,
         }
     }
@@ -123,7 +125,7 @@ impl GuestLinkTask {
         self.running = true;
         self.stdin_sent = stdin_sent;
         self.stdin_upto = stdin_upto;
-        // A guest may say that it runs as often as it likes: what waits is said once.
+        // A guest can report a start any number of times, so drop the queued duplicates first.
         self.waiting.retain(|waiting| {
             !matches!(waiting, HostToGuest::Resize { .. } | HostToGuest::Freeze { .. })
         });

@@ -29,23 +29,25 @@ impl GuestLinkTask {
             }
             ExactlyOnce::Nothing => {}
         }
-        // Who asked may have left.
+        // The requester may have dropped its receiver.
         let _ = taken.send(());
     }
 
-    /// With the stdin that waits for credit, which counts as taken from now on.
+    /// Saves the link's state for the target. The state includes stdin that waits for credit, which
+    /// is acknowledged to its writer at this point.
     pub(super) fn hand_over(&mut self, answer: oneshot::Sender<AgentLink>) {
         let Some(channel) = self.endpoint.save() else { return };
         self.held.get_or_insert_default();
         let mut stdin_rest = Vec::new();
         if let Some(Stdin::Data { bytes, taken }) = &mut self.stdin {
             stdin_rest = bytes.to_vec();
-            // Who wrote it may have left.
+            // The writer may have dropped its receiver.
             let _ = std::mem::replace(taken, oneshot::channel().0).send(());
         }
-        // An older target could not decode these, and the guest asks again.
+        // Drop module chunks: an older target could not decode them, and the guest requests them
+        // again.
         self.waiting.retain(|message| !matches!(message, HostToGuest::Module(_)));
-        // Who asked may have given up.
+        // The requester may have dropped its receiver.
         let _ = answer.send(AgentLink {
             channel,
             waiting: self.waiting.iter().cloned().collect(),
@@ -66,7 +68,8 @@ impl GuestLinkTask {
         }
     }
 
-    /// Of a new link. Answers what the host before had heard.
+    /// Restores the source host's state into a new link. Returns the health and exit events that
+    /// the source had received.
     pub(super) fn inherit(&mut self, number: MigrationNumber, saved: AgentLink) -> Vec<GuestEvent> {
         let Some(endpoint) = Endpoint::host(PROTOCOL_MIN..=PROTOCOL_MAX).restore(&saved.channel)
         else {
@@ -81,7 +84,7 @@ impl GuestLinkTask {
         let mut arrivals = Vec::new();
         for conversation in saved.beside {
             if conversation.exec.is_none() {
-                // Its client is told that it failed.
+                // An unnamed exec does not migrate, and its client gets an error.
                 let (exec, say) = (conversation.number, ToExec::Leave);
                 self.waiting.push_back(HostToGuest::Exec { exec, say });
                 continue;
@@ -102,7 +105,7 @@ impl GuestLinkTask {
         answer: oneshot::Sender<Vec<ExecReceivers>>,
     ) {
         if let Some((_, arrivals)) = self.arrivals.take_if(|(came_by, _)| *came_by == number) {
-            // Who asked may have left.
+            // The requester may have dropped its receiver.
             let _ = answer.send(arrivals);
         }
     }

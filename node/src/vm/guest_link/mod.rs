@@ -50,11 +50,12 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, ReadHalf, WriteHalf};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-/// How often a running agent is told the time and asked what its container uses.
+/// Interval at which a running guest agent is sent the time and asked for a usage sample.
 const TICK: Duration = Duration::from_secs(10);
-/// Between attempts to connect.
+/// Delay between connection attempts.
 const RETRY: Duration = Duration::from_millis(200);
-/// Requests that may wait for room in the channel before more are taken.
+/// Maximum number of messages that wait for channel capacity. Beyond it, no further requests are
+/// accepted.
 const WAITING_MAX: usize = 32;
 const OLDER_THAN_VOLUMES: &str = "the guest agent is too old to support volumes; run `berth assets` on the host and restart \
      the node";
@@ -86,28 +87,31 @@ pub enum GuestLinkRequest {
         seconds: u16,
         answer: oneshot::Sender<bool>,
     },
-    /// See [`HostToGuest::SetNics`]. Answered with the slots that there are.
+    /// See [`HostToGuest::SetNics`]. The response lists the NIC slots that exist.
     SetNics {
         nics: Box<GuestNics>,
         answer: oneshot::Sender<Vec<u8>>,
     },
-    /// Answered once it is certain to reach the agent, on whichever host the run goes on; and never if not.
+    /// Acknowledged once the message is certain to reach the agent, on whichever host the run
+    /// continues. Otherwise never acknowledged.
     Sure(ExactlyOnce, oneshot::Sender<()>),
-    /// Its machine is halted, perhaps to go on at another host: until `Stay` nothing is heard of the agent, and neither
-    /// stdin nor `Sure` is taken. Not answered if the agent was never met.
+    /// Saves the link's state while the VM is paused for a migration. Until `Stay`, the link reads
+    /// nothing from the agent and accepts neither stdin nor `SendExactlyOnce`. Not answered if the
+    /// handshake with the agent never completed.
     HandOver(oneshot::Sender<AgentLink>),
     Stay,
-    /// The execs that came along in this migration; answered once, and for no other.
+    /// Requests the execs that arrived in this migration. Answered only once, and only for that
+    /// migration.
     Arrivals(MigrationNumber, oneshot::Sender<Vec<ExecReceivers>>),
 }
 
 /// A message that must be delivered exactly once, even across a migration.
 #[derive(Debug)]
 pub enum ExactlyOnce {
-    /// A process beside the main one.
+    /// Starts an exec.
     Start(ExecSink, ToExec),
     Say(u32, ToExec),
-    /// Only all that was asked before.
+    /// Sends nothing. Acts as a barrier for all earlier requests.
     Nothing,
 }
 
@@ -138,27 +142,27 @@ pub enum GuestEvent {
     Sample(Sample),
     Frozen(bool),
     Health(Box<HealthReport>),
-    /// It owes an answer for longer than it may.
+    /// The agent has not answered a request within the silence timeout.
     Silent,
-    /// The link is of no use any more.
+    /// The link has failed permanently.
     Broken(String),
 }
 
-/// The node's ends of the queues, made once for a run.
+/// The receiving ends of the link's queues, created once per run.
 #[derive(Debug)]
 pub struct Queues {
     pub requests: mpsc::Receiver<GuestLinkRequest>,
     pub stdin: mpsc::Receiver<Stdin>,
-    /// Of a run that came from another host.
+    /// The link state saved by the source host, if the run has migrated to this host.
     pub inherited: Option<(MigrationNumber, Box<AgentLink>)>,
 }
 
-/// Tells the time of the moment when it goes out.
+/// Builds a clock message. Its timestamp is updated when the message is actually sent.
 pub fn time() -> HostToGuest {
     HostToGuest::Clock { unix_ns: berth_node_base::clock::now().0.saturating_mul(1_000_000) }
 }
 
-/// Serves the link. Ends only when nobody listens to its news, or after [`GuestEvent::Broken`].
+/// Runs the link. Returns only when the event receiver is dropped, or after [`GuestEvent::Broken`].
 pub async fn run(
     machine: Arc<dyn RunningVm>,
     mut queues: Queues,
@@ -175,7 +179,7 @@ pub async fn run(
     }
     loop {
         let Ok(stream) = machine.guest_link().await else {
-            // The machine ends, and this task with it; or the hypervisor is frozen.
+            // Either the VM is stopping, which also ends this task, or the hypervisor is frozen.
             tokio::time::sleep(RETRY).await;
             if link.is_unresponsive() && news.send(GuestEvent::Silent).await.is_err() {
                 return;
@@ -189,7 +193,7 @@ pub async fn run(
     }
 }
 
-/// The link is closed for good.
+/// The link is closed permanently.
 struct GuestLinkClosed;
 
 /// The state of the link's task.
@@ -198,30 +202,33 @@ struct GuestLinkTask {
     silence: Duration,
     /// See [`berth_node_hypervisor::Hypervisor::modules`].
     modules: Option<PathBuf>,
-    /// The process runs, as far as the agent said.
+    /// Whether the agent has reported that the process is running.
     running: bool,
     size: Option<(u16, u16)>,
     frozen: Option<bool>,
-    /// Others than it was set up with.
+    /// Resource limits that replace the limits from the setup.
     limits: Option<Box<Limits>>,
     waiting: VecDeque<HostToGuest>,
-    /// Bytes of stdin that were sent, and up to where more may be.
+    /// Number of stdin bytes sent. `stdin_upto` is the offset up to which the agent has granted
+    /// credit.
     stdin_sent: u64,
     stdin_upto: u64,
     stdin: Option<Stdin>,
-    /// What the agent has said, and would not say again to another host.
+    /// The exit status and health that the agent reported. They are saved for a migration, because
+    /// the agent does not repeat them to the target.
     exited: Option<ExitStatus>,
     health: Option<HealthReport>,
-    /// It was handed over; with what waits for the outcome.
+    /// `Some` while the link is handed over. Holds the exactly-once requests that wait for the
+    /// migration's outcome.
     held: Option<Vec<(ExactlyOnce, oneshot::Sender<()>)>>,
     arrivals: Option<(MigrationNumber, Vec<ExecReceivers>)>,
     samples: Vec<oneshot::Sender<Sample>>,
-    /// Who wants a volume to stand still, or else to go on.
+    /// Pending volume freeze (`true`) and thaw (`false`) requests.
     freezes: Vec<(VolumeId, bool, oneshot::Sender<bool>)>,
-    /// Who waits for NICs, in the order in which they were told.
+    /// Pending `SetNics` requests, in the order sent.
     nics: VecDeque<oneshot::Sender<Vec<u8>>>,
     listeners: ExecSinks,
-    /// Since when the agent owes an answer.
+    /// Time at which the outstanding sample request was sent.
     asked: Option<Instant>,
     heard: Instant,
 }
@@ -253,7 +260,7 @@ impl GuestLinkTask {
         }
     }
 
-    /// One connection, until it breaks.
+    /// Serves one connection until it breaks.
     async fn serve(
         &mut self,
         stream: Box<dyn GuestStream>,
@@ -268,7 +275,7 @@ impl GuestLinkTask {
         loop {
             self.fill();
             let is_held = self.held.is_some();
-            // `Stay` must get through.
+            // Keep accepting requests during a handover, so that `Stay` gets through.
             let room = self.waiting.len() < WAITING_MAX || is_held;
             let takes_stdin = self.stdin.is_none() && self.running && !is_held;
             let outgoing = self.endpoint.outgoing();
@@ -278,7 +285,8 @@ impl GuestLinkTask {
                         return Ok(());
                     }
                     if !self.receive(&buffer[..count], news).await? {
-                        // Out of step on a pipe that stands: greet again.
+                        // The channel is out of sync although the socket is still open, so repeat
+                        // the handshake.
                         self.endpoint.reconnected(rand::random());
                     }
                 }
@@ -315,9 +323,9 @@ impl GuestLinkTask {
         }
     }
 
-    /// Why the agent may not set up a container with these mounts, and with NICs if it was to be told of any. An
-    /// old one would make a directory of each volume's text. As it is given none, it is not told either that one
-    /// grows.
+    /// Returns an error message if the agent is too old for these mounts, or for NICs if any were
+    /// requested. An old agent would create a directory named after each volume's mount string.
+    /// Because such an agent never gets a volume, it is never sent `GrowVolume` either.
     fn unsupported_feature(&self, mounts: &[String]) -> Option<&'static str> {
         let is_volume = |text: &String| matches!(Mount::read(text), Mount::Volume(_));
         if self.is_older_than(VOLUMES_SINCE) && mounts.iter().any(is_volume) {
@@ -342,8 +350,8 @@ impl GuestLinkTask {
         self.endpoint.protocol().is_some_and(|protocol| protocol < since)
     }
 
-    /// A guest's clock stands still with its machine, and drifts. What one that does not answer was told
-    /// would be old when it hears it.
+    /// Sends the time and requests a sample. A guest's clock drifts, and stops while its VM is
+    /// paused. An unresponsive agent is skipped, because the time would be stale when it arrived.
     fn tick(&mut self) {
         if !self.running || self.asked.is_some() {
             return;
@@ -354,7 +362,8 @@ impl GuestLinkTask {
         self.ask();
     }
 
-    /// One question at a time: its answer serves all who asked meanwhile.
+    /// Requests a usage sample unless a request is outstanding. One response serves all waiting
+    /// callers.
     fn ask(&mut self) {
         if self.asked.is_none() {
             self.asked = Some(Instant::now());

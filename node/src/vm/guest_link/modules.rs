@@ -36,7 +36,7 @@ fn read(path: &Path, offset: u64) -> io::Result<(u64, Vec<u8>)> {
     Ok((size, bytes))
 }
 
-/// One component of a path, and neither `.` nor `..`.
+/// Returns whether `text` is a single path component other than `.` and `..`.
 fn is_name(text: &str) -> bool {
     text.starts_with(|first: char| first.is_ascii_alphanumeric()) && !text.contains('/')
 }

@@ -72,7 +72,7 @@ impl GuestLinkTask {
             }
             GuestLinkRequest::FreezeVolume { volume, seconds, answer } => {
                 if self.is_older_than(VOLUMES_SINCE) {
-                    // Who asked may have left.
+                    // The requester may have dropped its receiver.
                     let _ = answer.send(false);
                 } else {
                     self.freezes.push((volume, seconds > 0, answer));
@@ -88,7 +88,7 @@ impl GuestLinkTask {
         }
     }
 
-    /// Moves what waits into the channel, as far as it has room.
+    /// Moves queued messages and stdin into the channel, as far as its window allows.
     pub(super) fn fill(&mut self) {
         while let Some(message) = self.waiting.front_mut() {
             if matches!(message, HostToGuest::Clock { .. }) {
@@ -97,7 +97,8 @@ impl GuestLinkTask {
             if let HostToGuest::Halt { seconds } = message {
                 let Some(protocol) = self.endpoint.protocol() else { return };
                 if protocol < HALTS_SINCE {
-                    // It is paused for as long; only if this node dies it stays so.
+                    // An older agent has no timed halt, so freeze the container instead. It stays
+                    // frozen only if this node dies.
                     let frozen = *seconds > 0 || self.frozen == Some(true);
                     *message = HostToGuest::Freeze { frozen };
                 }
@@ -106,7 +107,7 @@ impl GuestLinkTask {
                 Ok(()) => drop(self.waiting.pop_front()),
                 Err(berth_wire::channel::Full::Window) => return,
                 Err(error) => {
-                    // Only a spec can be that long; the deadline of setup tells the rest.
+                    // Only a setup spec can be this long. The setup timeout then fails the start.
                     tracing::error!(%error, "dropped a message to the guest agent");
                     self.waiting.pop_front();
                 }
@@ -119,13 +120,13 @@ impl GuestLinkTask {
         }
     }
 
-    /// What is left for later.
+    /// Sends the stdin EOF. Returns it if it must be retried later.
     fn send_eof(&mut self) -> Option<Stdin> {
         let sent = self.endpoint.send(&codec::encode(&HostToGuest::StdinEof));
         sent.is_err().then_some(Stdin::Eof)
     }
 
-    /// What is left for later.
+    /// Sends as much stdin as the credit allows. Returns the rest, to be sent later.
     fn send_stdin(&mut self, mut bytes: Bytes, taken: oneshot::Sender<()>) -> Option<Stdin> {
         while !bytes.is_empty() {
             let credit = self.stdin_upto.saturating_sub(self.stdin_sent);
@@ -138,7 +139,7 @@ impl GuestLinkTask {
             self.stdin_sent += piece.len() as u64;
             bytes = bytes.slice(piece.len()..);
         }
-        // Who wrote it may have left.
+        // The writer may have dropped its receiver.
         let _ = taken.send(());
         None
     }

@@ -35,7 +35,7 @@ fn seeds() -> [Vec<GuestToHost>; 2] {
 
 #[test]
 fn conversations() {
-    // What a guest may have on its way is bounded by the credit that it was given.
+    // The credit granted to a guest bounds the data that it can have in flight.
     let fuzz = Fuzz::new(seeds().map(|said| codec::encode(&said)));
     fuzz.with_memory(8 << 20, 64).run(|input| -> Result<(), berth_wire::codec::CodecError> {
         let said: Vec<GuestToHost> = codec::decode(input, TO_HOST_MESSAGE_MAX)?;
@@ -45,7 +45,7 @@ fn conversations() {
         let (listener, ExecReceivers { said: mut heard, .. }) = ExecSink::new(EXEC, None);
         link.listeners.add(listener);
         for message in said {
-            // What comes of it is for others to judge.
+            // The resulting event is irrelevant here. Only the memory bounds are checked.
             let _ = link.dispatch_message(message);
             let (taken, _) = oneshot::channel();
             link.stdin = Some(Stdin::Data { bytes: Bytes::from_static(b"input"), taken });

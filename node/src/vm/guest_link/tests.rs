@@ -1,4 +1,4 @@
-//! What the node tells an agent of its own accord, by what that agent knows.
+//! Tests of the messages that the guest link sends, for each protocol version of the agent.
 
 use super::*;
 use berth_model::container::exec::FromExec;
@@ -19,7 +19,7 @@ fn pass(from: &mut Endpoint, to: &mut Endpoint) {
     }
 }
 
-/// A link to an agent whose container runs, and the agent's end.
+/// Returns a link that is connected to an agent with a running container, and the agent's endpoint.
 fn met(protocols: RangeInclusive<u16>) -> (GuestLinkTask, Endpoint) {
     let (mut link, mut agent) =
         (GuestLinkTask::new(Duration::from_secs(1)), Endpoint::guest(protocols));
@@ -42,7 +42,7 @@ fn a_running_guest_is_told_the_time_at_each_beat_that_it_answered() {
     let (mut link, mut agent) = met(PROTOCOL_MIN..=PROTOCOL_MAX);
     for _ in 0..2 {
         link.tick();
-        // Nothing is heaped up for one that is halted.
+        // A second tick queues nothing while the agent has not answered.
         link.tick();
         let told = heard(&mut link, &mut agent);
         let [HostToGuest::Clock { unix_ns }, HostToGuest::SampleStats] = &told[..] else {
@@ -62,7 +62,7 @@ fn an_older_agent_is_told_what_it_knows() {
         link.take(GuestLinkRequest::Say(HostToGuest::Halt { seconds }));
         assert_eq!(heard(&mut link, &mut agent), [HostToGuest::Freeze { frozen }]);
     }
-    // One that its user has paused stays so.
+    // A container that the user has paused stays paused.
     link.take(GuestLinkRequest::Freeze(true));
     link.take(GuestLinkRequest::Say(HostToGuest::Halt { seconds: 0 }));
     let paused = HostToGuest::Freeze { frozen: true };
@@ -92,7 +92,7 @@ fn an_older_agent_is_not_set_up_with_volumes() {
 fn an_older_agent_is_not_set_up_with_nics() {
     let nics = GuestNics { nics: vec![], dns: vec![], dns_search: vec![], dns_options: vec![] };
     let told = HostToGuest::SetNics(Box::new(nics.clone()));
-    // There are agents that speak 4 and know volumes, but no NICs.
+    // Some agents with protocol version 4 support volumes but not NICs.
     for (last, refused, told) in
         [(4, Some(OLDER_THAN_NETWORKS), vec![]), (PROTOCOL_MAX, None, vec![told])]
     {
@@ -138,7 +138,7 @@ fn hand_over(link: &mut GuestLinkTask) -> AgentLink {
     answered.try_recv().unwrap()
 }
 
-/// The link of the next host, and what it knows at once.
+/// Restores the saved link on the target host. Returns the link and the events that it inherits.
 fn go_on(saved: AgentLink, agent: &mut Endpoint) -> (GuestLinkTask, Vec<GuestEvent>) {
     let mut link = GuestLinkTask::new(Duration::from_secs(1));
     let news = link.inherit(NUMBER, saved);
@@ -210,7 +210,7 @@ fn an_exec_goes_on_at_the_target_an_errand_is_left_and_what_comes_late_waits() {
     assert_eq!(ends.from.stdin_sent, 5);
     assert_eq!(ends.said.try_recv(), Ok(FromExec::Started { pid: 9 }));
 
-    // Had it stayed.
+    // If the migration is aborted instead, the source sends the deferred request.
     source.take(GuestLinkRequest::Stay);
     assert!(late.try_recv().is_ok());
     assert_eq!(source.waiting.back(), Some(&to(1, ToExec::Eof)));

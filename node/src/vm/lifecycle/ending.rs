@@ -22,7 +22,7 @@ pub(super) fn ending(cause: PowerOffCause, event: LifecycleEvent, now: Timestamp
             | PowerOffCause::LostWithHost
             | PowerOffCause::LostDisk => seek(cause, last_words),
         },
-        // It came to its own end while the power went off.
+        // The process exited by itself during the power-off.
         LifecycleEvent::Agent(GuestAgentEvent::ProcessExited(exit)) => {
             (LifecycleState::Ending { cause: PowerOffCause::Known(exited(exit, now)) }, vec![])
         }

@@ -8,15 +8,15 @@ use std::time::Duration;
 /// An input to the lifecycle.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LifecycleEvent {
-    /// Start anew.
+    /// Start a new run.
     Begin,
-    /// Find out what an earlier node left.
+    /// Adopt a run from a previous node process.
     Adopt,
     Order(OrderEvent),
     Left(PreviousState),
     Machine(HypervisorEvent),
     Agent(GuestAgentEvent),
-    /// What the log's last record says of the process's end, and when that was.
+    /// The exit status and exit time from the log's last record, if it has them.
     Sought(Option<(Exit, Timestamp)>),
     Expired(Timer),
     Chore(TaskEvent),
@@ -28,7 +28,7 @@ pub enum LifecycleEvent {
 pub enum MigrationEvent {
     Ordered,
     Stayed,
-    /// Its machine here is gone, and the outcome is being told.
+    /// The run has moved. Its VM on this host has stopped, and the outcome is being reported.
     Moved,
 }
 
@@ -36,20 +36,20 @@ pub enum MigrationEvent {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OrderEvent {
     Stop(StopOrder),
-    /// End it at once; nothing of it is needed any more.
+    /// Power off immediately, without preserving any of the run's state.
     Kill,
 }
 
 /// The state that a previous node process left behind.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PreviousState {
-    /// The end was recorded already.
+    /// The run's exit has already been recorded.
     Recorded(RunOutcome),
-    /// The machine lives; `started_at` if it is known that the process ran.
+    /// The VM is running. `started_at` is set if the process is known to have started.
     Machine { started_at: Option<Timestamp> },
-    /// No machine; `launched` if there ever was one.
+    /// There is no VM. `launched` is `true` if a VM was launched earlier.
     Nothing { launched: bool },
-    /// The run is another host's, as after [`MigrationEvent::Moved`].
+    /// The run belongs to another host, as after [`MigrationEvent::Moved`].
     Elsewhere,
 }
 
@@ -58,17 +58,18 @@ pub enum PreviousState {
 pub enum HypervisorEvent {
     Prepared,
     PrepareFailed(Exit),
-    /// It is this run's turn to boot.
+    /// The run has acquired a boot slot.
     SlotTaken,
     Launched,
     LaunchFailed(Exit),
-    /// Answer to [`LifecycleAction::AskExecuting`]; `false` also if the hypervisor does not answer.
+    /// Response to [`LifecycleAction::AskExecuting`]. Also `false` if the hypervisor does not
+    /// respond.
     Executing(bool),
-    /// Answer to [`LifecycleAction::LookForEnd`]; `false` also if the log cannot be read.
+    /// Response to [`LifecycleAction::LookForEnd`]. Also `false` if the log cannot be read.
     EndLogged(bool),
-    /// The log grew beyond what the agent had credit for.
+    /// The log has exceeded the guest agent's credit.
     LogOverflow,
-    /// What the process said last did not get into the log.
+    /// The process's final output could not be written to the log.
     OutputLost,
     /// See `RunningVm::has_lost_disk`.
     LostDisk,
@@ -80,16 +81,16 @@ pub enum HypervisorEvent {
 /// An event from the guest agent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum GuestAgentEvent {
-    /// It waits to be told what to run.
+    /// The agent is waiting for the container's spec.
     Idle,
-    /// It was told before and has no verdict yet.
+    /// The agent has the container's spec, and the start has neither succeeded nor failed yet.
     Starting,
     ProcessStarted,
     StartFailed(Exit),
     ProcessExited(Exit),
-    /// Nothing, for too long.
+    /// The agent has been unresponsive for too long.
     Silent,
-    /// It does what no agent does.
+    /// The agent has violated the protocol.
     Broken(String),
 }
 
@@ -103,13 +104,13 @@ pub enum TaskEvent {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Timer {
-    /// From the machine's start to the agent's first word.
+    /// Time from the VM's start to the guest agent's first message.
     Boot,
-    /// From there to the process running.
+    /// Time from the guest agent's first message to the start of the process.
     Setup,
-    /// From the stop signal to SIGKILL.
+    /// Time from the stop signal to SIGKILL.
     Grace,
-    /// From SIGKILL to the process's end, and from there to its disks being at rest.
+    /// Time from SIGKILL to the process's exit, and then from the exit until the disks are flushed.
     End,
 }
 
@@ -120,38 +121,39 @@ impl Timer {
 /// An operation for the actor to execute.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LifecycleAction {
-    /// Settle a migration that is open, or that brings the run; look for a recorded end, then for the machine.
+    /// Determine the previous state: resolve any undecided or incoming migration, then check for a
+    /// recorded exit, then for a running VM.
     FindWhatIsLeft,
     Prepare,
-    /// Wait for this run's turn to boot.
+    /// Wait for a boot slot.
     Queue,
     Launch,
     /// Open the link to the agent.
     Connect,
-    /// Tell the agent what to run.
+    /// Send the container's spec to the guest agent.
     SetUp,
     Signal(u8),
-    /// An earlier timer of the same kind is forgotten.
+    /// Start a timer, replacing any earlier timer of the same kind.
     Arm(Timer, Duration),
     Disarm(Timer),
     AskExecuting,
-    /// Find out whether the log has the process's end already, while the machine runs.
+    /// Check whether the log already has the process's exit record, while the VM is still running.
     LookForEnd,
     PowerOff,
-    /// Search the log for how the process ended.
+    /// Search the log for the process's exit status.
     SeekEnd,
     /// Record the outcome in the container's directory for later queries.
     Record(RunOutcome),
     TellStarted(Timestamp),
     TellEnded(RunOutcome),
-    /// Begin the migration that is ordered.
+    /// Start the ordered migration.
     Send,
-    /// Bring it to its outcome at once.
+    /// Abort the migration, or finish it at once if its outcome is already decided.
     GiveUp,
-    /// Let go of what serves a run that is another host's.
+    /// Release the local resources of a run that has migrated to another host.
     Leave,
     /// Remove the run directory.
     Clean,
-    /// Nothing is left to do.
+    /// Stop the actor.
     Finish,
 }

@@ -29,13 +29,13 @@ pub(super) fn sending(
         }
         return (state, actions);
     }
-    // An agent is silent while its machine is halted, and is asked again.
+    // The agent is expected to be unresponsive while its VM is paused. It is polled again later.
     let is_expected = matches!(
         event,
         LifecycleEvent::Agent(GuestAgentEvent::Silent) | LifecycleEvent::Migrating(_)
     );
     let would = running(started_at, Stopping::No, event.clone(), now, deadlines).1;
-    // A guest may say it as often as it likes.
+    // Hold at most one agent event, because a guest can send any number of them.
     let is_word = |event: &LifecycleEvent| matches!(event, LifecycleEvent::Agent(_));
     let is_held = held.contains(&event) || (is_word(&event) && held.iter().any(is_word));
     if !is_expected && !would.is_empty() && !is_held {
@@ -49,7 +49,7 @@ pub(super) fn sending(
     (LifecycleState::Sending { started_at, held }, actions)
 }
 
-/// The run is another host's, and no machine of it is here.
+/// Transition for a run that belongs to another host and has no VM on this host.
 pub(super) fn leave() -> LifecycleStep {
     (LifecycleState::Leaving, vec![LifecycleAction::Leave])
 }

@@ -63,23 +63,24 @@ pub use crate::compat::in_vm_lifecycle::*;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LifecycleState {
     New,
-    /// A node that was started again looks for what is left of the run.
+    /// A restarted node is determining the run's previous state.
     Adopting {
         wish: DeferredOrder,
     },
-    /// The delta disk is made.
+    /// The delta disk is being created.
     Preparing {
         wish: DeferredOrder,
     },
-    /// Others boot, and a host that boots too many at once boots none in time.
+    /// The run waits for a boot slot. A host that boots too many VMs at once would time out on all
+    /// of them.
     Queued,
-    /// The hypervisor starts.
+    /// The hypervisor is starting.
     Launching {
         wish: DeferredOrder,
     },
-    /// The machine runs, its agent has not been heard.
+    /// The VM is running, but its guest agent has not responded yet.
     Booting,
-    /// The agent was told what to run.
+    /// The guest agent has been sent the container's spec.
     SettingUp {
         stop: Option<StopOrder>,
     },
@@ -87,19 +88,20 @@ pub enum LifecycleState {
         started_at: Timestamp,
         stopping: Stopping,
     },
-    /// It is open whether it goes on at another host; what would end it is `held` until that is known.
+    /// A migration is in progress. Events that would end the run wait in `held` until its outcome
+    /// is known.
     Sending {
         started_at: Timestamp,
         held: Vec<LifecycleEvent>,
     },
-    /// It is another host's, and has no end here.
+    /// The run has migrated to another host, so this host reports no exit for it.
     Leaving,
     Elsewhere,
-    /// The power goes off.
+    /// The VM is being powered off.
     Ending {
         cause: PowerOffCause,
     },
-    /// The machine is gone, and the log is searched for how its process ended.
+    /// The VM has stopped, and the log is being searched for the process's exit status.
     Seeking {
         cause: PowerOffCause,
         last_words: String,
@@ -129,19 +131,19 @@ pub enum DeferredOrder {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stopping {
     No,
-    /// The signal was sent; the grace, if there is one, is counted.
+    /// The stop signal was sent, and the grace period, if any, is running.
     Asked(StopOrder),
     /// SIGKILL was sent.
     Killing,
-    /// The log says that the process ended: the guest puts its disks to rest.
+    /// The log shows that the process has exited, and the guest is flushing its disks.
     Settling,
 }
 
 /// The result of one transition: the next state and its actions.
 type LifecycleStep = (LifecycleState, Vec<LifecycleAction>);
 
-/// What follows from `event`, which happened at `now` by the host's clock. Total: an event that means
-/// nothing in a state changes nothing.
+/// Returns the next state and its actions for `event`, which happened at `now` by the host's clock.
+/// The function is total: an event that is irrelevant in a state changes nothing.
 pub fn step(
     state: LifecycleState,
     event: LifecycleEvent,
@@ -227,7 +229,7 @@ fn exited(exit: Exit, at: Timestamp) -> RunOutcome {
 }
 
 impl LifecycleState {
-    /// Whether nothing of the run is left to be done.
+    /// Returns whether the run has reached a final state.
     pub fn is_done(&self) -> bool {
         matches!(self, LifecycleState::Done { .. } | LifecycleState::Elsewhere)
     }

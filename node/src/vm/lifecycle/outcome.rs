@@ -16,45 +16,45 @@ pub struct RunOutcome {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum RunOutcomeKind {
-    /// The process ran.
+    /// The process started and then exited.
     Exited,
-    /// It never did.
+    /// The process never started.
     StartFailed,
 }
 
 /// The reason the VM was powered off.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PowerOffCause {
-    /// The process's own end is known.
+    /// The process's own exit status is known.
     Known(RunOutcome),
-    /// It was ordered; `code` is what the process would have got.
+    /// A stop or kill was ordered. `code` is the exit code that the signal would have produced.
     Ordered {
         code: i32,
         started: bool,
     },
-    /// The agent did not answer after boot.
+    /// The guest agent did not respond after boot.
     BootTimeout,
-    /// The process did not start after the agent was told.
+    /// The process did not start in time after the guest agent received the spec.
     SetupTimeout,
-    /// The agent fell silent while its machine executed.
+    /// The guest agent became unresponsive while the VM was executing.
     Silent,
-    /// The process outlived SIGKILL.
+    /// The process did not exit after SIGKILL.
     StopTimeout,
     LogOverflow,
     Broken(String),
-    /// Nobody knows: the machine was gone.
+    /// The VM stopped for an unknown reason.
     Vanished {
         started: bool,
     },
-    /// The machine was already gone when this node adopted the run.
+    /// The VM was already gone when this node adopted the run.
     LostWithHost,
-    /// Its open disks cannot be used any more.
+    /// The VM's open disks have become unusable.
     LostDisk,
 }
 
-/// Of a container whose end nobody saw.
+/// Exit code of a container whose exit was not observed.
 const LOST: i32 = 255;
-/// Docker's for a container that cannot be started for any reason but its program.
+/// Docker's exit code for a container that fails to start for a reason other than its program.
 const NOT_STARTED: i32 = 128;
 const KILLED: i32 = 137;
 
@@ -63,8 +63,8 @@ const OUTPUT_LOST: &str =
     "the end of the output could not be written and is lost; check whether the datastore is full";
 
 impl PowerOffCause {
-    /// How the process ended by its log, with what became of its disk where the power was not cut by the
-    /// agent's leave.
+    /// Adds a "not flushed" error to an exit status from the log if the VM was powered off before
+    /// the guest agent confirmed the flush.
     pub fn qualify(&self, exit: Exit) -> Exit {
         match self {
             PowerOffCause::Silent
@@ -81,7 +81,7 @@ impl PowerOffCause {
         }
     }
 
-    /// An end whose code alone would not tell that something is missing.
+    /// Adds an error about lost output to a known exit that has no other error.
     pub fn without_all_output(mut self) -> PowerOffCause {
         if let PowerOffCause::Known(verdict) = &mut self
             && verdict.exit.error.is_empty()
@@ -91,7 +91,7 @@ impl PowerOffCause {
         self
     }
 
-    /// What is told when the log says nothing.
+    /// Returns the outcome to report when the log has no exit record.
     pub fn verdict(self, last_words: &str, now: Timestamp, deadlines: &Deadlines) -> RunOutcome {
         let said = if last_words.is_empty() {
             String::new()

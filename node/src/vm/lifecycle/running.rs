@@ -54,7 +54,7 @@ pub(super) fn running(
             Stopping::No | Stopping::Asked(_) => unchanged,
         },
         LifecycleEvent::Machine(HypervisorEvent::EndLogged(ended)) => match stopping {
-            // An agent that writes its disks out says nothing until it is done.
+            // The agent sends no message until it has flushed its disks, so allow more time.
             Stopping::Killing if ended => {
                 let actions = vec![LifecycleAction::Arm(Timer::End, deadlines.silence)];
                 (LifecycleState::Running { started_at, stopping: Stopping::Settling }, actions)

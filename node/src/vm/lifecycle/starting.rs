@@ -50,15 +50,16 @@ pub(super) fn adopting(
             DeferredOrder::Stop(_) | DeferredOrder::Kill => never_started(wish, now, deadlines),
         },
         LifecycleEvent::Left(PreviousState::Nothing { launched: true }) => {
-            // A process that ran has its end in the log; of one that did not tell, it is safer to say
-            // that it ran.
+            // If the process exited, the log has its status. Without an exit record, it is safer to
+            // report that the process ran.
             seek(PowerOffCause::LostWithHost, String::new())
         }
         LifecycleEvent::Left(PreviousState::Machine { started_at }) => match (wish, started_at) {
             (DeferredOrder::Kill, _) => {
                 power_off(PowerOffCause::Ordered { code: 137, started: started_at.is_some() })
             }
-            // The process may have started while no node was there, so a stop must reach the agent.
+            // The process may have started while no node was running, so a stop must reach the
+            // agent.
             (DeferredOrder::Run, None) => {
                 (LifecycleState::SettingUp { stop: None }, boot(deadlines).1)
             }
@@ -242,7 +243,7 @@ pub(super) fn setting_up(
         LifecycleEvent::Machine(HypervisorEvent::LogOverflow) => {
             power_off(PowerOffCause::LogOverflow)
         }
-        // The node before this one did not get its word through.
+        // The previous node process never delivered the setup message.
         LifecycleEvent::Agent(GuestAgentEvent::Idle) => match stop {
             None => set_up(deadlines),
             Some(order) => power_off(stopped_early(order)),
@@ -261,7 +262,7 @@ pub(super) fn setting_up(
     }
 }
 
-/// What an agent says before its process is known to run.
+/// Handles a guest agent event that arrives before the process is known to be running.
 fn early_agent_event(
     unchanged: LifecycleState,
     stop: Option<StopOrder>,
@@ -291,7 +292,7 @@ fn early_agent_event(
         }
         GuestAgentEvent::ProcessExited(exit) => power_off(PowerOffCause::Known(exited(exit, now))),
         GuestAgentEvent::Broken(text) => power_off(PowerOffCause::Broken(text)),
-        // The deadlines of boot and setup are counted already.
+        // The boot or setup timer is already running.
         GuestAgentEvent::Idle | GuestAgentEvent::Starting | GuestAgentEvent::Silent => {
             (unchanged, vec![])
         }
@@ -322,13 +323,14 @@ fn never_started(wish: DeferredOrder, now: Timestamp, deadlines: &Deadlines) -> 
     record(wish.cause().verdict("", now, deadlines))
 }
 
-/// Before its process runs there is nothing to ask; the code is the one that the signal would have given.
+/// Returns the cause for a stop before the process has started. There is no process to signal, so
+/// the exit code is the code that the signal would have produced.
 fn stopped_early(order: StopOrder) -> PowerOffCause {
     PowerOffCause::Ordered { code: 128 + i32::from(order.signal), started: false }
 }
 
 impl DeferredOrder {
-    /// A kill is never taken back.
+    /// Merges a new order into the deferred order. A kill is never overridden.
     fn after(self, order: &OrderEvent) -> DeferredOrder {
         match (self, order) {
             (DeferredOrder::Kill, _) | (_, OrderEvent::Kill) => DeferredOrder::Kill,

@@ -12,7 +12,7 @@ fn exit(code: i32) -> Exit {
     Exit { code, oom_killed: false, error: String::new() }
 }
 
-/// Drives a run by events and keeps what it did.
+/// Drives a lifecycle with events and records its actions.
 #[derive(Debug)]
 struct Run {
     state: LifecycleState,
@@ -124,7 +124,7 @@ fn a_stop_goes_from_signal_over_sigkill_to_the_power() {
     assert!(run.told()[0].exit.may_have_lost_writes());
 }
 
-/// A process that was killed, and whose guest has much to write.
+/// Returns a run whose process was killed and whose guest is still flushing its disks.
 fn settling() -> Run {
     let mut run = Run::running();
     run.on(LifecycleEvent::Order(OrderEvent::Stop(StopOrder { signal: 9, grace_seconds: None })));

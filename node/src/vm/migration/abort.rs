@@ -13,12 +13,12 @@ pub(in crate::vm) struct AbortConditions {
     order: MigrationOrder,
     began: Instant,
     wished: watch::Receiver<RunOrders>,
-    /// The run is to end.
+    /// Becomes `true` when the run must stop.
     ends: watch::Receiver<bool>,
 }
 
 impl AbortConditions {
-    /// From now on.
+    /// The migration's timeout starts with this call.
     pub fn new(
         order: MigrationOrder,
         wished: watch::Receiver<RunOrders>,
@@ -27,7 +27,7 @@ impl AbortConditions {
         AbortConditions { order, began: Instant::now(), wished, ends }
     }
 
-    /// Does `work` unless the migration is given up before it is done, and then answers why.
+    /// Runs `work`, or returns the reason for aborting if the migration is aborted first.
     pub async fn during<T>(
         &mut self,
         work: impl Future<Output = Result<T, MigrationError>>,

@@ -12,16 +12,16 @@ use berth_model::handover::Handover;
 use std::sync::Arc;
 use tokio::sync::{mpsc, watch};
 
-/// Messages on their way in each direction.
+/// Queue capacity in each direction, in messages.
 const MESSAGES: usize = 16;
-/// Of what the other node gives as a reason.
+/// Maximum length of an abort reason from the other node, in characters.
 const REASON_MAX: usize = 1000;
 
-/// The channels of this node that streams have not taken yet. Clones share the state.
+/// This node's channels that the stream thread has not taken yet. Clones share the state.
 #[derive(Clone, Debug, Default)]
 pub struct MigrationChannels(Arc<watch::Sender<Vec<MigrationChannel>>>);
 
-/// A channel waiting for streams to connect it.
+/// A channel that waits for the stream thread to connect it.
 #[derive(Debug)]
 pub struct MigrationChannel {
     pub container: ContainerId,
@@ -47,7 +47,7 @@ impl MigrationChannels {
         ChannelEnd { sender: out, receiver: ours }
     }
 
-    /// Waits for one that is `meant`. May be dropped while it waits.
+    /// Waits for a channel that satisfies `matches`, and takes it. Cancel safe.
     pub async fn take(&self, meant: impl Fn(&MigrationChannel) -> bool) -> MigrationChannel {
         let mut opened = self.0.subscribe();
         loop {
@@ -60,7 +60,7 @@ impl MigrationChannels {
             if let Some(taken) = taken {
                 return taken;
             }
-            // Its sender is held here.
+            // Cannot fail, because `self` owns the sender.
             let _ = opened.changed().await;
         }
     }
@@ -79,13 +79,13 @@ impl ChannelEnd {
         if self.sender.send(said).await.is_ok() {
             return Ok(());
         }
-        // It may have said why.
+        // The peer may have sent an abort reason before closing, so read until an error.
         loop {
             self.receive().await?;
         }
     }
 
-    /// May be dropped while it waits.
+    /// Receives the next message. An abort by the peer is returned as an error. Cancel safe.
     pub(super) async fn receive(&mut self) -> Result<Handover, MigrationError> {
         match self.receiver.recv().await {
             Some(Handover::GivenUp(reason)) => {
@@ -97,7 +97,7 @@ impl ChannelEnd {
     }
 
     pub fn give_up(self, reason: &str) {
-        // Without room for it, the end of the link says as much.
+        // If the queue is full, closing the connection also signals the abort.
         let _ = self.sender.try_send(Handover::GivenUp(reason.to_owned()));
     }
 }

@@ -16,7 +16,8 @@ use berth_node_base::files::sync_directory;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// Answers what holds: this, or what was there. `None` if the container VM's directory was removed.
+/// Records `decision` unless a decision already exists, and returns the decision in effect. Returns
+/// `None` if the container VM's directory was removed.
 pub fn propose(
     directory: &Path,
     number: MigrationNumber,
@@ -25,7 +26,7 @@ pub fn propose(
     let made = std::os::unix::fs::symlink(decision.word(), path(directory, number));
     match (read(directory, number)?, made) {
         (Some(decided), _) => Ok(Some(decided)),
-        // Where the directory above is missing too, the datastore is not mounted.
+        // If the parent directory is also missing, the datastore is not mounted, which is an error.
         (None, Err(error))
             if error.kind() == io::ErrorKind::NotFound
                 && directory.parent().is_some_and(Path::is_dir) =>

@@ -9,7 +9,7 @@ use berth_node_hypervisor::{LaunchError, MonitorError};
 use std::io;
 use std::time::Duration;
 
-/// Why this host aborts a migration.
+/// The reason why this host aborts a migration.
 #[derive(Debug, thiserror::Error)]
 pub(in crate::vm) enum MigrationError {
     #[error("the migration was withdrawn")]

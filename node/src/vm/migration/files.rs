@@ -25,10 +25,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// A base disk until it is whole.
+/// Temporary name of a base disk that is still being received.
 pub(super) const BASE_COMING: &str = "base.coming";
 
-/// The source's progress for each file, by its name on the target.
+/// The offset up to which the source has sent each file, by the file's name on the target.
 #[derive(Debug, Default)]
 pub(super) struct OutgoingFiles(BTreeMap<String, u64>);
 
@@ -36,12 +36,13 @@ pub(super) struct OutgoingFiles(BTreeMap<String, u64>);
 #[derive(Debug)]
 pub(super) struct IncomingFiles {
     directory: PathBuf,
-    /// Not on the disk yet.
+    /// Files that were written but not yet synced.
     written: BTreeSet<String>,
 }
 
 impl OutgoingFiles {
-    /// What it has by now and has not gone out yet, at most `bandwidth` a second.
+    /// Sends the unsent part of a file up to its current length, at no more than `bandwidth` bytes
+    /// per second.
     pub async fn send(
         &mut self,
         conduit: &mut ChannelEnd,
@@ -54,7 +55,7 @@ impl OutgoingFiles {
             let piece = off_thread(move || next_piece(&path, from)).await;
             let (offset, bytes, length) = piece.map_err(MigrationError::SourceDatastore)?;
             let count = bytes.len() as u64;
-            // A guest may write faster than this goes out.
+            // Stop at the initial length, because a guest may write faster than this sends.
             end = end.min(length);
             self.0.insert(name.to_owned(), offset + count);
             let piece = Handover::File { name: name.to_owned(), offset, bytes };
@@ -89,7 +90,7 @@ impl IncomingFiles {
         let path = self.directory.join(&name);
         self.written.insert(name);
         let write = move || {
-            // Not anew: its machine may have the log open.
+            // Do not replace the file, because the target VM may already have the log open.
             let file = File::options().write(true).create(true).truncate(false).open(path)?;
             if file.metadata()?.len() < offset {
                 file.set_len(offset)?;
@@ -99,7 +100,7 @@ impl IncomingFiles {
         off_thread(write).await.map_err(MigrationError::from_target_write)
     }
 
-    /// What has come is whole.
+    /// Syncs the received files, and gives a complete base disk its final name.
     pub async fn keep(&mut self) -> Result<(), MigrationError> {
         let (directory, written) = (self.directory.clone(), std::mem::take(&mut self.written));
         let keep = move || {
@@ -113,7 +114,7 @@ impl IncomingFiles {
     }
 }
 
-/// Names of those in a container VM's directory that go along. Blocks.
+/// Lists the files in a container VM's directory that migrate with the run. Blocks.
 pub(super) fn list(directory: &Path) -> io::Result<Vec<String>> {
     let names = fs::read_dir(directory)?.map(|entry| Ok(entry?.file_name()));
     let names: Vec<_> = names.collect::<io::Result<_>>()?;
@@ -121,7 +122,7 @@ pub(super) fn list(directory: &Path) -> io::Result<Vec<String>> {
     Ok(names.filter(|name| is_transferred(name)).collect())
 }
 
-/// Removes what a migration that nobody saw through may have left. Decisions stay. Blocks.
+/// Removes the files that an unfinished migration may have left. Decision links are kept. Blocks.
 pub(super) fn empty(directory: &Path) -> io::Result<()> {
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
@@ -132,14 +133,15 @@ pub(super) fn empty(directory: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Of each run its output, its end, and how far a syslog server has it.
+/// Returns whether `name` is a run's log, exit file or syslog offset file.
 fn is_transferred(name: &str) -> bool {
     let epoch = ["log.", "syslog."].iter().find_map(|kind| name.strip_prefix(kind));
     let epoch = epoch.or_else(|| name.strip_prefix("exit.")?.strip_suffix(".json"));
     epoch.is_some_and(|epoch| epoch.parse::<u64>().is_ok())
 }
 
-/// The next that is no hole from `from` on: where it lies, its bytes, and the length of the file.
+/// Reads the next data chunk at or after `from`, skipping holes. Returns its offset, its bytes and
+/// the file's length.
 fn next_piece(path: &Path, from: u64) -> io::Result<(u64, Vec<u8>, u64)> {
     let file = File::open(path)?;
     let length = file.metadata()?.len();

@@ -60,7 +60,7 @@ use tokio::sync::watch;
 #[doc(hidden)]
 pub use crate::compat::in_vm_migration::*;
 
-/// Between attempts to reach the datastore.
+/// Delay between attempts to reach the datastore.
 const RETRY: Duration = Duration::from_millis(500);
 
 /// This host's role in a particular migration.
@@ -75,7 +75,7 @@ pub struct MigrationRole {
 pub struct MigrationDirective {
     pub part: MigrationRole,
     pub passages: MigrationChannels,
-    /// Of the volumes that are copied.
+    /// Mirror copies of the volumes that migrate with the run.
     pub twins: Vec<MirrorCopy>,
 }
 
@@ -83,7 +83,7 @@ pub struct MigrationDirective {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RunOwner {
     Here,
-    /// A migration is not decided yet.
+    /// A migration is in progress and its outcome is undecided.
     Open,
     At(HostId),
 }
@@ -94,14 +94,14 @@ pub(super) struct MigrationParticipant {
     pub part: MigrationRole,
     pub machine: Option<Arc<dyn RunningVm>>,
     pub cost: MigrationCost,
-    /// What the source has said of it.
+    /// The state of the guest link, as received from the source.
     pub link: Option<Box<AgentLink>>,
     pub log_credit: u64,
-    /// The run is this host's, and its machine did not go on when it was told to.
+    /// This host owns the run, but resuming its VM failed.
     pub is_stuck: bool,
     conduit: Option<ChannelEnd>,
     wished: watch::Receiver<RunOrders>,
-    /// What a target has found that its source decided.
+    /// On a target, the source's decision, once it is known.
     granted: Option<MigrationDecision>,
 }
 
@@ -109,11 +109,12 @@ pub(super) struct MigrationParticipant {
 pub(super) enum CopyWork {
     Send(Sending),
     Receive(Receiving),
-    /// An earlier node had begun it.
+    /// A previous node process started the migration, so only its outcome remains to be resolved.
     Nothing,
 }
 
-/// For a host that has nothing of the run; `directory` is the container VM's.
+/// Resolves a migration on a host that has no state for the run. `directory` is the container VM's
+/// directory.
 pub async fn settle_without_run(
     directory: PathBuf,
     container: ContainerId,
@@ -127,7 +128,7 @@ pub async fn settle_without_run(
 }
 
 impl MigrationRole {
-    /// Where the run is after this.
+    /// Returns the run's owner after this decision.
     pub fn whereabouts(&self, decision: MigrationDecision) -> RunOwner {
         match (self.side.keeps(decision), self.side) {
             (true, _) => RunOwner::Here,
@@ -160,7 +161,7 @@ impl MigrationParticipant {
         }
     }
 
-    /// Carries out what the course says, to its end.
+    /// Runs the migration state machine to completion, executing its actions.
     pub async fn settle(&mut self, mut work: CopyWork) -> MigrationResult {
         let mut state = MigrationMachineState::New;
         let mut event = match work {
@@ -219,7 +220,7 @@ impl MigrationParticipant {
         let (directory, number) = (self.settings.directory.clone(), self.part.order.number);
         match off_thread(move || decision::propose(&directory, number, decision)).await {
             Ok(Some(decision)) => MigrationInput::Decided(decision),
-            // The container was removed, and nothing of it is to go on.
+            // The container was removed, so neither host may resume the run.
             Ok(None) => MigrationInput::Decided(self.part.side.loses_by()),
             Err(error) => {
                 let container = self.settings.container;
@@ -248,7 +249,7 @@ impl MigrationParticipant {
 
     async fn release_vm(&mut self) -> MigrationInput {
         if let Some(machine) = self.machine.take() {
-            // The disks are not its own.
+            // Cut the power without an orderly shutdown, because the other host owns the disks.
             machine.cut_power().await;
             machine.ended().await;
         }

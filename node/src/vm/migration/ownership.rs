@@ -24,10 +24,11 @@ use berth_model::handover::Handover;
 use berth_model::migration::MigrationOrder;
 use tokio::time::timeout;
 
-/// In the target's run directory.
+/// Marker in the target's run directory. It records that the target has asked the source for
+/// ownership.
 const ASKED_FILE: &str = "asked";
 
-/// The source's answer to a target that has all.
+/// On the source, answers a target that has received everything: records "moved" and sends `Yours`.
 pub(super) async fn grant(
     conduit: &mut ChannelEnd,
     settings: &VmSettings,
@@ -43,7 +44,7 @@ pub(super) async fn grant(
 }
 
 impl MigrationParticipant {
-    /// What this host may write where it would like to write `wished`.
+    /// Returns the decision that this host may record, given that it proposes `proposed`.
     pub(super) async fn granted(&mut self, wished: MigrationDecision) -> MigrationDecision {
         if self.part.side == MigrationSide::Source || self.part.order.copies.delta.is_none() {
             return wished;
@@ -68,7 +69,8 @@ impl MigrationParticipant {
             conduit.send(Handover::HasAll).await?;
             conduit.receive().await
         };
-        // That it gives up says nothing: it may have written "moved" before.
+        // An abort from the source proves nothing, because the source may already have recorded
+        // "moved".
         if matches!(timeout(IDLE_TIMEOUT, answer).await, Ok(Ok(Handover::Yours))) {
             return MigrationDecision::Moved;
         }
@@ -76,7 +78,7 @@ impl MigrationParticipant {
         self.await_cell_decision().await
     }
 
-    /// Whether an earlier node has asked, and written down no answer.
+    /// Returns whether an earlier node process asked the source and recorded no answer.
     async fn is_in_doubt(&self) -> bool {
         let (directory, number) = (self.settings.directory.clone(), self.part.order.number);
         !matches!(self.settings.run_directory.join(ASKED_FILE).try_exists(), Ok(false))
@@ -90,13 +92,14 @@ impl MigrationParticipant {
         let heard = self.wished.wait_for(|wishes| decision_of(wishes).is_some()).await;
         match heard.ok().and_then(|wishes| decision_of(&wishes)) {
             Some(decision) => decision,
-            // This node ends, and the next one waits on.
+            // This node is shutting down. The next node process continues to wait.
             None => std::future::pending().await,
         }
     }
 }
 
-/// Neither a cancel nor the time says anything.
+/// Returns the decision that the cell's orders imply. A cancellation or a timeout implies no
+/// decision.
 fn decision_of(wishes: &RunOrders) -> Option<MigrationDecision> {
     match wishes.is_ours {
         Some(true) => Some(MigrationDecision::Moved),
@@ -116,7 +119,7 @@ mod tests {
     use std::sync::Arc;
     use tokio::sync::{mpsc, watch};
 
-    /// With a directory of its own below `root`.
+    /// Creates a participant with its own directory under `root`.
     fn party(
         root: &Path,
         side: MigrationSide,
@@ -161,7 +164,7 @@ mod tests {
         )
     }
 
-    /// Whatever is said on it is lost.
+    /// Creates a channel end whose messages are never read and that never receives any.
     fn dead_link() -> (ChannelEnd, impl Sized) {
         let [(sender, unheard), (mute, receiver)] = [(); 2].map(|()| mpsc::channel(1));
         (ChannelEnd { sender, receiver }, (unheard, mute))
@@ -192,7 +195,7 @@ mod tests {
                 (wishes.is_ours, wishes.kill) = (source_heard.then_some(true), !source_heard);
             });
             assert_eq!(next.settle(CopyWork::Nothing).await.decision, decided);
-            // It is written down, whatever the cell says later.
+            // The decision is recorded, so later orders from the cell cannot change it.
             wishes.send_modify(|wishes| wishes.is_ours = Some(!source_heard));
             assert_eq!(
                 party(MigrationSide::Target).settle(CopyWork::Nothing).await.decision,

@@ -23,24 +23,25 @@ use std::time::Duration;
 use tokio::io::AsyncWriteExt as _;
 use tokio::time::{Instant, timeout};
 
-/// A source that sends says something several times a second.
+/// Timeout for the source's next message. An active source sends several messages per second.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// The cell hears of the move so much later at most, for the source's account of it.
+/// Maximum time to wait for the source's cost report, which delays reporting the move to the cell.
 const COST_LIMIT: Duration = Duration::from_millis(250);
-/// For a machine that takes no more to have said why.
+/// Time to wait for a VM that stopped accepting state to exit, so that its last output can be
+/// reported.
 const FINAL_MESSAGE_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(in crate::vm) struct Receiving {
     pub passages: MigrationChannels,
     pub patience: AbortConditions,
     pub hypervisor: Arc<dyn Hypervisor>,
-    /// Where the image's base disk would be on each datastore that this host reaches.
+    /// Path that the image's base disk would have on each datastore that this host reaches.
     pub bases: BTreeMap<DatastoreId, PathBuf>,
     pub twins: Vec<MirrorCopy>,
 }
 
 impl Receiving {
-    /// Until the machine has all of the source's.
+    /// Receives the migration until the target VM has the source VM's complete state.
     pub(super) async fn copy(
         &mut self,
         party: &mut MigrationParticipant,
@@ -84,13 +85,13 @@ impl Receiving {
         records::save_base(&settings.run_directory, &plan.base)
             .map_err(MigrationError::TargetRunDirectory)?;
         unpacking.make_room(&self.twins).await?;
-        // In a directory that both reach it may lie already.
+        // If both hosts share the directory, the base disk may already exist.
         let lacks_base = plan.base.starts_with(&settings.directory) && !plan.base.exists();
         self.patience.during(unpacking.fetch_files(conduit, lacks_base)).await?;
         unpacking.make_disks(self.hypervisor.as_ref(), &plan).await?;
         let admission =
             crate::keeper::admit(&settings).await.map_err(MigrationError::NotAdmitted)?;
-        // Not given up half way, or nobody would have the machine.
+        // Not cancellable: an abort during the launch would leak the VM.
         let awaiting = match &model {
             Some(model) => {
                 self.hypervisor.receive_as(&plan, shape.balloon, &model.machine_type).await
@@ -105,7 +106,8 @@ impl Receiving {
         }
         let (cost, link) =
             self.patience.during(fill(conduit, machine.as_ref(), state, unpacking)).await?;
-        // QEMU opened the log before the source's last output, and would append at the size of then.
+        // QEMU opened the log before the source wrote its last output, and would otherwise append
+        // at the stale file size.
         let reopened = async {
             let pushed = super::sending::push(&settings).await;
             pushed.map_err(MigrationError::TargetDatastore)
@@ -130,7 +132,8 @@ impl Receiving {
     }
 }
 
-/// QEMU leaves out the features of a named CPU model, or of `host`, that this host lacks.
+/// Checks that the target VM has all of the source's CPU features. QEMU omits the features of a
+/// named CPU model, or of `host`, that this host lacks.
 async fn require_cpu(source: &MachineModel, machine: &dyn RunningVm) -> Result<(), MigrationError> {
     let own = machine.model().await.map_err(MigrationError::QueryTargetVm)?;
     match own.as_ref().and_then(|own| source.missing_in(own)) {
@@ -141,7 +144,8 @@ async fn require_cpu(source: &MachineModel, machine: &dyn RunningVm) -> Result<(
     }
 }
 
-/// Tells the source that the guest runs, and hears what that took by its clock.
+/// Notifies the source that the guest has resumed, and receives the migration's cost as measured by
+/// the source's clock.
 pub(super) async fn finish_handover(mut conduit: ChannelEnd, cost: &mut MigrationCost) {
     let told = async {
         conduit.send(Handover::WentOn).await?;
@@ -177,13 +181,13 @@ async fn fill(
         conduit.send(Handover::Took(taken)).await?;
     };
     let whole = Instant::now();
-    // One that has read all that it needs may have closed it.
+    // QEMU may already have closed the stream after reading the complete state.
     let _ = state.shutdown().await;
     if let Err(error) = machine.came_in().await {
         return Err(failed(machine, error).await);
     }
     unpacking.close(machine).await?;
-    // Should the source not tell it.
+    // Estimate the final cost, in case the source does not send it.
     let since = u64::try_from(whole.elapsed().as_millis()).unwrap_or(u64::MAX);
     cost.total_ms = cost.total_ms.saturating_add(since);
     cost.downtime_ms = cost.downtime_ms.saturating_add(since);

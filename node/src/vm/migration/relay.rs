@@ -15,7 +15,8 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, ReadHalf};
 use tokio::sync::mpsc;
 
 impl ChannelEnd {
-    /// From now on each of these is joined to the one at its position on the other host.
+    /// Starts relaying these disk streams. Each is connected to the stream at the same index on the
+    /// other host.
     pub(super) fn carry(&mut self, disks: Vec<Box<dyn GuestStream>>) {
         let (to_run, ours) = mpsc::channel(self.sender.max_capacity());
         let mut heard = std::mem::replace(&mut self.receiver, ours);
@@ -35,7 +36,7 @@ impl ChannelEnd {
                         continue;
                     };
                     let Some(writer) = writers.get_mut(usize::from(position)) else { return };
-                    // Of a stream that has ended, its reader tells.
+                    // Ignore write errors: the stream's reader reports that it has ended.
                     let _ = match bytes.is_empty() {
                         true => writer.shutdown().await,
                         false => writer.write_all(&bytes).await,

@@ -1,8 +1,8 @@
 //! The source's half of [`berth_model::handover`].
 //!
 //! Guarantees:
-//! - The target is told that it has everything only after the source VM is certain to stay paused
-//!   and its writes have left this host.
+//! - The source reports the transfer as complete only after its VM is certain to stay paused and
+//!   its writes have left this host.
 //! - Little data is in flight at any time, because the paused guest must wait for all of it.
 
 use super::MigrationError;
@@ -24,13 +24,14 @@ use tokio::io::AsyncReadExt as _;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout};
 
-/// Bytes that the target has not taken yet. A quarter of it did not shorten the halt, and nearly doubled the copy.
+/// Maximum number of bytes that the target has not yet acknowledged. A quarter of this did not
+/// shorten the downtime, and nearly doubled the copy time.
 const WINDOW: u64 = 1 << 20;
-/// The guest may be halted for as long as the target says nothing.
+/// Timeout for the target's next message. The guest may be paused for this entire time.
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Between two words to the cell of how far it is; most are over before the first.
+/// Interval between progress reports to the cell. Most migrations finish before the first report.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
-/// For the link to the agent.
+/// Timeout for a request to the guest link.
 const AGENT_LIMIT: Duration = Duration::from_secs(2);
 
 pub(in crate::vm) struct Sending {
@@ -44,7 +45,7 @@ pub(in crate::vm) struct Sending {
 }
 
 impl Sending {
-    /// Until the target says that the guest runs there.
+    /// Sends the migration until the target reports that the guest has resumed there.
     pub(super) async fn copy(
         &mut self,
         party: &mut MigrationParticipant,
@@ -70,7 +71,8 @@ impl Sending {
             }
             let offer = HandoverOffer { shape, started_at: *started_at, log_credit: *log_credit };
             conduit.send(Handover::Offer(Box::new(offer))).await?;
-            // Only a link to an agent that was met can be handed over.
+            // The link can be handed over only after its handshake with the agent, so make one
+            // round trip.
             let _ = ask(requests, GuestLinkRequest::Sample).await;
             packing.send_files(conduit, twins).await?;
             packing.mirror(conduit, machine.as_ref()).await?;
@@ -116,13 +118,13 @@ async fn report_progress(
     loop {
         tokio::time::sleep(PROGRESS_INTERVAL).await;
         if let Some(progress) = machine.progress(memory).await {
-            // The next says more.
+            // If the queue is full, drop this report. The next report supersedes it.
             let _ = facts.try_send(Fact::VmMoving { container, number, progress });
         }
     }
 }
 
-/// Of a machine that was started on this host.
+/// Returns the shape of a VM that was started on this host.
 async fn shape_of(settings: &VmSettings, machine: &dyn RunningVm) -> Result<VmShape, MonitorError> {
     let plan = settings.plan();
     Ok(VmShape {
@@ -135,7 +137,7 @@ async fn shape_of(settings: &VmSettings, machine: &dyn RunningVm) -> Result<VmSh
     })
 }
 
-/// Until the machine's state ends; answers how much that was.
+/// Sends the VM's state until its stream ends. Returns the number of bytes sent.
 async fn stream_state(
     state: &mut Box<dyn GuestStream>,
     conduit: &mut ChannelEnd,
@@ -184,8 +186,9 @@ async fn hand_over(
     }
 }
 
-/// Has what the machine wrote through this host's cache reach the datastore: a network file system sees to that when a
-/// file is closed, and any other has no need of it. Opening it also makes NFS ask for the file's present size.
+/// Flushes the VM's writes from this host's cache to the datastore, by opening and closing its
+/// files. A network file system flushes on close, and other file systems need no flush. Opening a
+/// file also makes NFS fetch its current size.
 pub(super) async fn push(settings: &VmSettings) -> std::io::Result<()> {
     let plan = settings.plan();
     off_thread(move || {
@@ -200,7 +203,7 @@ pub(super) async fn push(settings: &VmSettings) -> std::io::Result<()> {
     .await
 }
 
-/// What the link to the agent answers in time.
+/// Sends a request to the guest link. Returns `None` if there is no response in time.
 async fn ask<T>(
     requests: &mpsc::Sender<GuestLinkRequest>,
     request: impl FnOnce(oneshot::Sender<T>) -> GuestLinkRequest,

@@ -38,7 +38,7 @@ pub enum MigrationDecision {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MigrationResult {
     pub decision: MigrationDecision,
-    /// Why it stayed, if it did.
+    /// The reason for the abort, if the run stayed.
     pub reason: String,
 }
 
@@ -46,7 +46,8 @@ pub struct MigrationResult {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MigrationMachineState {
     New,
-    /// The other may have given it up already, or a node of this host before its boot may have seen it through.
+    /// Reading any existing decision. The other host may already have aborted the migration, or
+    /// this host may have completed it before a reboot.
     Looking,
     Copying,
     Proposing {
@@ -59,12 +60,13 @@ pub enum MigrationMachineState {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MigrationInput {
     Begin,
-    /// The target has all of the machine; the source has heard that it went on.
+    /// On the target, the complete VM has arrived. On the source, the target has reported that the
+    /// VM resumed.
     Copied,
-    /// Why it is given up.
+    /// The migration must be aborted, for this reason.
     Trouble(String),
     Decided(MigrationDecision),
-    /// There is no decision, or it cannot be had now.
+    /// No decision exists, or it cannot be read or written at the moment.
     Undecided,
     Acted,
 }
@@ -75,18 +77,18 @@ pub enum MigrationAction {
     /// Read the decision, if there is one.
     Look,
     Copy,
-    /// Make this the decision unless there is one, and read it.
+    /// Write this decision unless a decision exists, then read the decision in effect.
     Propose(MigrationDecision),
-    /// The run is this host's: its machine runs.
+    /// This host owns the run, so resume its VM.
     GoOn,
-    /// It is the other's: the machine here ends.
+    /// The other host owns the run, so power off this host's VM.
     LetGo,
     Tell(MigrationResult),
 }
 
 const BY_THE_OTHER: &str = "the other host aborted the migration";
 
-/// What follows from `event`. One that is out of turn gives the migration up.
+/// Returns the next state and action for `event`. An unexpected event aborts the migration.
 pub fn step(
     side: MigrationSide,
     state: MigrationMachineState,
@@ -107,7 +109,8 @@ pub fn step(
         (MigrationMachineState::Proposing { reason }, MigrationInput::Decided(decision)) => {
             act(decision, reason)
         }
-        // If "moved" was written after all, it is read then.
+        // Retry with "stayed". If the earlier "moved" was written after all, the retry reads it
+        // back.
         (MigrationMachineState::Proposing { reason }, _) => {
             propose(MigrationDecision::Stayed, reason)
         }
@@ -134,7 +137,7 @@ pub fn step(
             | MigrationMachineState::Copying,
             MigrationInput::Trouble(reason),
         ) => propose(MigrationDecision::Stayed, reason),
-        // Also the word of a target that it went on counts only on the datastore.
+        // Even the target's report that it resumed counts only if the datastore confirms it.
         (
             MigrationMachineState::New
             | MigrationMachineState::Looking
@@ -145,7 +148,7 @@ pub fn step(
 }
 
 impl MigrationSide {
-    /// Whether the run is this side's.
+    /// Returns whether this side owns the run after `decision`.
     pub fn keeps(self, decision: MigrationDecision) -> bool {
         decision != self.loses_by()
     }
@@ -157,7 +160,7 @@ impl MigrationSide {
         }
     }
 
-    /// As metrics and logs name it.
+    /// Returns the side's name in metrics and logs.
     pub const fn name(self) -> &'static str {
         match self {
             MigrationSide::Source => "source",
@@ -167,7 +170,7 @@ impl MigrationSide {
 }
 
 impl MigrationDecision {
-    /// As it is kept, and as metrics name it.
+    /// Returns the decision's name on the datastore and in metrics.
     pub const fn word(self) -> &'static str {
         match self {
             MigrationDecision::Moved => "moved",
@@ -195,7 +198,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// One node, and what it is doing.
+    /// One simulated node and its pending action.
     struct Node {
         side: MigrationSide,
         state: MigrationMachineState,
@@ -215,7 +218,8 @@ mod tests {
                 step(self.side, MigrationMachineState::New, MigrationInput::Trouble("new".into()));
         }
 
-        /// With a `luck` of 0 things fail; with 1 a proposal is written and seems to fail.
+        /// Executes the pending action. With a `fault` of 0 the action fails. With 1, a proposal is
+        /// written but appears to fail.
         fn act(&mut self, kept: &mut Option<MigrationDecision>, luck: u8) {
             let event = match (&self.action, luck) {
                 (MigrationAction::Tell(_), _) => return,

@@ -28,7 +28,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// Between looks whether the copies are in step, at each of which the target is to answer.
+/// Interval for checking whether the disk mirrors are in sync. The target must respond at each
+/// check.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The source's side of a storage migration.
@@ -52,7 +53,7 @@ impl StorageSender {
         StorageSender { settings, order, files: OutgoingFiles::default() }
     }
 
-    /// Until the target is ready.
+    /// Sends the files that the target requests, and waits until the target is ready.
     pub async fn send_files(
         &mut self,
         conduit: &mut ChannelEnd,
@@ -82,7 +83,7 @@ impl StorageSender {
         if heard == Handover::Ready { Ok(()) } else { Err(MigrationError::UnexpectedMessage) }
     }
 
-    /// Until the copies have all, and get whatever is written.
+    /// Starts the disk mirrors and waits until they are in sync and receive every new write.
     pub async fn mirror(
         &mut self,
         conduit: &mut ChannelEnd,
@@ -105,7 +106,8 @@ impl StorageSender {
             .map_err(MigrationError::from_mirror_job)?;
         loop {
             let in_step = mirroring.is_in_step().await.map_err(MigrationError::from_mirror_job);
-            // A target that is gone says more than what follows from that.
+            // Check the target first: a lost target is a more useful error than the mirror failure
+            // that it causes.
             timeout(IDLE_TIMEOUT, keep(conduit))
                 .await
                 .map_err(|_| MigrationError::TargetUnresponsive)??;
@@ -116,7 +118,8 @@ impl StorageSender {
         }
     }
 
-    /// Beside the machine's state, whose last waits for this.
+    /// Completes the disk mirrors. Runs concurrently with the transfer of the VM's state, whose
+    /// final part waits for it.
     pub async fn switch_over(&self, machine: &dyn RunningVm) -> Result<(), MigrationError> {
         if self.order.copies.is_empty() {
             return Ok(());
@@ -124,7 +127,7 @@ impl StorageSender {
         mirroring(machine)?.switch_over().await.map_err(MigrationError::from_mirror_job)
     }
 
-    /// What the guest has said since that was done last.
+    /// Sends the output that the guest has logged since the previous call.
     pub async fn send_log(
         &mut self,
         conduit: &mut ChannelEnd,
@@ -154,7 +157,7 @@ impl StorageReceiver {
         }
     }
 
-    /// Empty directories for all that comes.
+    /// Creates empty directories for all incoming disks.
     pub async fn make_room(&mut self, twins: &[MirrorCopy]) -> Result<(), MigrationError> {
         if self.copies.delta.is_some() {
             let directory = self.settings.directory.clone();
@@ -173,7 +176,8 @@ impl StorageReceiver {
         Ok(())
     }
 
-    /// `base`: this host does not reach the one that the guest has mounted.
+    /// Receives the run's files. `base` also requests the guest's base disk, because this host
+    /// cannot reach it.
     pub async fn fetch_files(
         &mut self,
         conduit: &mut ChannelEnd,
@@ -193,7 +197,7 @@ impl StorageReceiver {
         }
     }
 
-    /// As at a first start; all that is in them will be written over.
+    /// Creates the disks as for a first start. The mirrors overwrite all their contents.
     pub async fn make_disks(
         &self,
         hypervisor: &dyn Hypervisor,
@@ -216,7 +220,8 @@ impl StorageReceiver {
         })
     }
 
-    /// Says that it is ready, and has the machine take what is written to its disks.
+    /// Makes the target VM accept the mirrored disk writes, and reports to the source that it is
+    /// ready.
     pub async fn ready(
         &self,
         conduit: &mut ChannelEnd,
@@ -234,7 +239,7 @@ impl StorageReceiver {
         Ok(())
     }
 
-    /// Handles file data or the request to keep the files. Any other message is an error.
+    /// Handles file data or the request to sync the files. Any other message is an error.
     pub async fn take(
         &mut self,
         conduit: &mut ChannelEnd,
@@ -250,7 +255,7 @@ impl StorageReceiver {
         self.files.write(name, offset, bytes).await
     }
 
-    /// The machine has all.
+    /// Finishes the disk transfer, once the target VM has received everything.
     pub async fn close(&self, machine: &dyn RunningVm) -> Result<(), MigrationError> {
         if self.copies.is_empty() {
             return Ok(());
@@ -258,7 +263,7 @@ impl StorageReceiver {
         mirroring(machine)?.has_taken().await.map_err(MigrationError::from_mirror_job)
     }
 
-    /// The run will never be this host's.
+    /// Removes the mirror copies after an aborted migration.
     pub async fn give_up(self) {
         let (container, rooms) = (self.settings.container, self.rooms);
         let removed =
@@ -271,7 +276,8 @@ impl StorageReceiver {
 }
 
 impl MigrationParticipant {
-    /// The run has come to this host: its copies of volumes can be told from leftovers.
+    /// Writes the descriptions of the migrated volumes once this host owns the run, so that they
+    /// can be distinguished from leftover copies.
     pub(super) async fn describe_copies(&self) {
         let (container, copies) = (self.settings.container, &self.part.order.copies);
         for disk in &self.settings.volumes {
@@ -286,7 +292,7 @@ impl MigrationParticipant {
     }
 }
 
-/// In the order by which both sides know them.
+/// Lists the copied disks in the order that both sides use to identify them.
 fn disks(copies: &Copies) -> Vec<CopiedDisk> {
     let volumes = copies.volumes.iter().map(|(id, _)| CopiedDisk::Volume(*id));
     copies.delta.map(|_| CopiedDisk::Delta).into_iter().chain(volumes).collect()

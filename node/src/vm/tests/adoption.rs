@@ -1,4 +1,4 @@
-//! What a node does not know that finds a run of an earlier one.
+//! Tests of adopted runs, whose earlier orders the new node process does not know.
 
 use super::*;
 use crate::vm::lifecycle::{RunOutcome, RunOutcomeKind};
@@ -110,7 +110,7 @@ async fn weighs(bench: &Bench, handle: &VmHandle, cpu: u16) {
 async fn what_runs_is_weighed_anew_whoever_started_it() {
     let mut bench = Bench::new("forever");
     let handle = bench.start();
-    // There is no machine yet.
+    // Set the shares before the VM exists.
     handle.weigh(Shares { cpu: Some(50), memory: None });
     bench.started().await;
     weighs(&bench, &handle, 50).await;

@@ -1,4 +1,4 @@
-//! NICs of container VMs, as far as their guests are told of them.
+//! Tests of the NIC configuration that guests receive.
 
 use super::dhcp_leases::NicLeases;
 use super::*;
@@ -38,7 +38,7 @@ fn network(number: u8, internal: bool) -> Network {
     }
 }
 
-/// On each of them, in this order of slots.
+/// Builds attachments with one NIC on each network, with slots in the given order.
 fn attached(networks: &[Network]) -> Attachments {
     let nics = (0..).zip(networks).map(|(slot, network)| {
         let address = Ipv4Addr::from_bits(network.gateway.to_bits() + 1);
@@ -174,7 +174,8 @@ fn a_guest_gets_a_nic_once_a_server_has_given_it_an_address() {
     assert_eq!((nics[1].address, nics[1].lease), ([172, 19, 0, 7].into(), Some(lease)));
     assert_eq!(leases.fill(&attachments).nics[1].address, nics[1].address);
 
-    // The next node knows the address from the cell, and the guest for how long it has it.
+    // The next node process learns the address from the cell. Only the guest knows the lease
+    // duration.
     let attachments = leases.fill(&attachments);
     let next = told(&NicLeases::of_running(&attachments), &attachments);
     let unknown = GuestLease { server: Ipv4Addr::UNSPECIFIED, seconds: 0 };

@@ -1,4 +1,4 @@
-//! Output on its way to those who are not there yet, or not any more.
+//! Tests of a run's output with slow readers and with syslog forwarding.
 
 use super::*;
 use berth_model::LogDriver;
@@ -20,7 +20,7 @@ async fn who_is_attached_misses_nothing_though_output_is_not_kept() {
     for _ in 0..192 {
         handle.write_stdin(line.clone().into()).await.unwrap();
     }
-    // Meanwhile the log is looked at several times.
+    // The log is trimmed several times during this sleep.
     tokio::time::sleep(Duration::from_secs(60)).await;
     handle.kill();
     assert_eq!(bench.exited().await.code, 137);

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use std::fmt;
 
-/// SHA-256 of a piece before it was packed.
+/// SHA-256 of a chunk's uncompressed contents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Digest([u8; 32]);
@@ -42,7 +42,7 @@ pub fn pack(content: &[u8]) -> Vec<u8> {
     berth_lz4::compress_prepend_size(content)
 }
 
-/// `None` if that is not what `digest` names.
+/// Decompresses a chunk. Returns `None` if it is malformed or does not match `digest`.
 pub fn unpack(packed: &[u8], digest: Digest) -> Option<Vec<u8>> {
     let (size, packed) = berth_lz4::uncompressed_size(packed).ok()?;
     // Write access to the store must not be enough to exhaust the node's memory.

@@ -25,14 +25,14 @@ use crate::options::BackupStoreOptions;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Those of this host, by name. Cheap to clone.
+/// This host's backup stores, by name. Cheap to clone.
 #[derive(Clone)]
 pub struct BackupStores {
     stores: Arc<BTreeMap<String, BackupStore>>,
 }
 
 impl BackupStores {
-    /// Reaches none of them yet.
+    /// Creates the store clients without contacting any store.
     pub fn new(options: &[BackupStoreOptions]) -> Result<BackupStores, String> {
         let mut stores = BTreeMap::new();
         for options in options {

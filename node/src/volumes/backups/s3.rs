@@ -16,7 +16,7 @@ use std::time::Duration;
 const DELETES_AT_ONCE: usize = 16;
 const SIGNATURE_LIFETIME: Duration = Duration::from_secs(900);
 const ALLOW_HTTP: Key = Key::Client(ClientConfigKey::AllowHttp);
-/// Each chooses how requests are authenticated.
+/// The options that select how requests are authenticated.
 const CREDENTIALS: [Key; 7] = [
     Key::AccessKeyId,
     Key::SecretAccessKey,
@@ -27,7 +27,7 @@ const CREDENTIALS: [Key; 7] = [
     Key::SkipSignature,
 ];
 
-/// Later ones override earlier ones.
+/// S3 client settings. Later entries override earlier entries.
 pub struct Settings(Vec<(Key, String)>);
 
 impl Settings {
@@ -63,7 +63,7 @@ impl Settings {
         self.0.iter().any(|(key, _)| CREDENTIALS.contains(key))
     }
 
-    /// The values that no error may show.
+    /// Returns the secret values that must be redacted from errors.
     pub fn secrets(&self) -> Vec<String> {
         let is_secret = |name: &str| {
             ["key_id", "access_key", "token", "base64"].iter().any(|end| name.ends_with(end))
@@ -86,7 +86,7 @@ pub struct Bucket {
 }
 
 impl Bucket {
-    /// Sends no request.
+    /// Creates the client without sending a request.
     pub fn open(url: &Url, settings: &Settings) -> object_store::Result<Bucket> {
         let mut builder = AmazonS3Builder::new().with_url(url.as_str());
         let mut client = ClientOptions::new();
@@ -100,7 +100,7 @@ impl Bucket {
         Ok(Bucket { objects: builder.build()?, lacks_bulk_delete: AtomicBool::new(false), http })
     }
 
-    /// One `DeleteObject` request each. An object that is already gone is no error.
+    /// Deletes the objects with one `DeleteObject` request each. A missing object is not an error.
     pub async fn delete_each(&self, paths: Vec<Path>) -> Result<(), String> {
         let delete = |path: Path| async move {
             let status = self.send(Method::DELETE, &path).await?;
@@ -112,7 +112,8 @@ impl Bucket {
         stream::iter(paths).map(delete).buffer_unordered(DELETES_AT_ONCE).try_collect().await
     }
 
-    /// A request without a body that object_store has no call for, through a presigned URL.
+    /// Sends a bodiless request through a presigned URL, for operations that object_store does not
+    /// offer.
     pub async fn send(&self, method: Method, path: &Path) -> Result<StatusCode, String> {
         let url = self.objects.signed_url(method.clone(), path, SIGNATURE_LIFETIME).await;
         let url = url.map_err(|error| error.to_string())?;

@@ -30,13 +30,14 @@ use tokio::task::{JoinSet, spawn_blocking};
 
 const FORMAT: u16 = 1;
 const CHUNKS: &str = "chunks";
-/// Appended to the name of a chunk, it names the marker of a corrupt one.
+/// Suffix that turns a chunk's name into the name of its corruption marker.
 const CORRUPT: &str = ".corrupt";
-/// Pieces that are packed and sent, or fetched, at once.
+/// Maximum number of chunks that are compressed and uploaded, or downloaded, concurrently.
 const UNDER_WAY: usize = 4;
-/// Folders that are looked into at once.
+/// Maximum number of folders that are listed concurrently.
 const LOOKS: usize = 16;
-/// Behind a file's name, with a number, until its bytes are on the disk. To the crate such a file is none.
+/// Separates a file's name from a random number in a temporary name, used until the data is synced.
+/// object_store ignores such files.
 const DRAFT: char = '#';
 
 #[derive(Clone)]
@@ -44,11 +45,11 @@ pub struct BackupStore {
     name: String,
     objects: Arc<dyn ObjectStore>,
     root: Path,
-    /// If it is one.
+    /// The root directory, if the store is a local directory.
     directory: Option<PathBuf>,
-    /// If it is one.
+    /// The bucket, if the store is an S3 bucket.
     pub(super) bucket: Option<Arc<Bucket>>,
-    /// What no error may show. Some servers repeat keys in theirs.
+    /// Secrets to redact from errors. Some servers echo keys in their error messages.
     secrets: Vec<String>,
 }
 
@@ -57,16 +58,16 @@ pub struct BackupStore {
 struct BackupManifest {
     format: u16,
     volume: Volume,
-    /// Pieces without content are left out.
+    /// Digest of each chunk, by chunk index. Empty chunks are omitted.
     chunks: BTreeMap<u64, Digest>,
 }
 
 /// The objects under `chunks/`.
 #[derive(Default)]
 struct ChunkListing {
-    /// With the time when each was written.
+    /// Each stored chunk, with its modification time.
     chunks: BTreeMap<Digest, Timestamp>,
-    /// Those that were found to be corrupt.
+    /// Chunks that have a corruption marker.
     marked: BTreeSet<Digest>,
 }
 
@@ -107,13 +108,13 @@ impl BackupStore {
         }
     }
 
-    /// Whether there is a backup of this volume, by its id, under the name.
+    /// Returns whether a backup with this name exists and belongs to this volume ID.
     pub async fn has(&self, volume: &Volume, name: &str) -> Result<bool, String> {
         let list = self.list_of(&self.folder(volume.endpoint(), &volume.name), name).await?;
         Ok(list.is_some_and(|list| list.volume.id == volume.id))
     }
 
-    /// Each as `volume/name`, ascending.
+    /// Lists the endpoint's backups as `volume/name`, in ascending order.
     pub async fn list(&self, endpoint: EndpointId) -> Result<Vec<String>, String> {
         let endpoint = self.root.clone().join(endpoint.to_string());
         let volumes = self.objects.list_with_delimiter(Some(&endpoint)).await;
@@ -130,7 +131,7 @@ impl BackupStore {
         Ok(backups)
     }
 
-    /// The list of `volume/name`, and the folder that has its pieces.
+    /// Returns the folder that holds the chunks of the backup `volume/name`, and its manifest.
     async fn find(
         &self,
         endpoint: EndpointId,
@@ -157,7 +158,7 @@ impl BackupStore {
         Ok(Some(list))
     }
 
-    /// Of the backups in a volume's folder, ascending.
+    /// Lists the names of the backups in a volume's folder, in ascending order.
     async fn names(&self, folder: &Path) -> Result<Vec<String>, String> {
         let listed = self.objects.list_with_delimiter(Some(folder)).await;
         let objects = listed.map_err(|error| self.describe_error(&error))?.objects;
@@ -205,7 +206,7 @@ impl BackupStore {
         put.map(drop).map_err(|error| self.describe_error(&error))
     }
 
-    /// Where this lies, if the store is a directory.
+    /// Returns the local file for `path`, if the store is a directory.
     fn file_of(&self, path: &Path) -> Option<PathBuf> {
         let mut file = self.directory.clone()?;
         let parts = path.prefix_match(&self.root)?;
@@ -213,7 +214,7 @@ impl BackupStore {
         Some(file)
     }
 
-    /// Of files that were being written when a node or a host ended.
+    /// Removes temporary files that were left when a node or a host crashed during a write.
     async fn forget_drafts(&self, folder: &Path) -> Result<(), String> {
         let Some(folder) = self.file_of(folder) else { return Ok(()) };
         let forget = move || {
@@ -223,7 +224,7 @@ impl BackupStore {
         blocking(forget).await.map_err(|error| format!("backup store {}: {error}", self.name))
     }
 
-    /// What was written is there after a loss of power, too. An error if a directory is not there.
+    /// Makes all writes to a directory store durable. Fails if the directory does not exist.
     async fn sync(&self) -> Result<(), String> {
         let Some(directory) = self.directory.clone() else { return Ok(()) };
         let synced = blocking(move || Ok(rustix::fs::syncfs(File::open(directory)?)?));
@@ -235,15 +236,16 @@ impl BackupStore {
     }
 }
 
-/// The crate would name a file before its bytes are on the disk, and a loss of power leave a piece that the next
-/// backup counts on. An attempt that was given up may still write the same piece, so each has a draft of its own.
+/// Writes a file durably. object_store would rename it before its data is synced, so a power loss
+/// could leave a truncated chunk that the next backup relies on. Each write has its own temporary
+/// file, because an abandoned attempt may still be writing the same chunk.
 fn write_file(path: &std::path::Path, content: &[u8]) -> io::Result<()> {
     path.parent().map_or(Ok(()), fs::create_dir_all)?;
     let mut draft = path.as_os_str().to_owned();
     draft.push(format!("{DRAFT}{}", berth_node_base::randomness::number()));
     let written = write_durably(draft.as_ref(), content).and_then(|()| fs::rename(&draft, path));
     if written.is_err() {
-        // What stays goes with the next backup.
+        // The next backup removes a leftover temporary file.
         let _ = fs::remove_file(&draft);
     }
     written

@@ -1,4 +1,4 @@
-//! Runs that are sent to another host, or come from one.
+//! Lifecycle tests of outgoing and incoming migrations.
 
 use super::*;
 

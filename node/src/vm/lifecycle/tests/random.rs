@@ -1,4 +1,5 @@
-//! Any events in any order, and a world that answers them fairly or not.
+//! Property tests with arbitrary event orders, and with a simulated environment that injects
+//! failures.
 
 use super::*;
 use proptest::prelude::*;
@@ -10,7 +11,7 @@ fn stop_order() -> impl Strategy<Value = StopOrder> {
         .prop_map(|(signal, grace_seconds)| StopOrder { signal, grace_seconds })
 }
 
-/// Everything that can be thought of, in any order, likely or not.
+/// Generates any event, whether or not it is plausible in the current state.
 fn any_event() -> impl Strategy<Value = LifecycleEvent> {
     let verdict =
         RunOutcome { kind: RunOutcomeKind::Exited, exit: exit(1), finished_at: Timestamp(1) };
@@ -63,15 +64,15 @@ fn any_event() -> impl Strategy<Value = LifecycleEvent> {
     ]
 }
 
-/// A model of the world that the machine acts on: it answers each action, fairly or not, and knows
-/// what is true.
+/// A model of the lifecycle's environment. It responds to each action, sometimes with a failure,
+/// and tracks the true state.
 #[derive(Debug, Default)]
 struct World {
     machine: bool,
     process: bool,
     recorded: bool,
     left_over: bool,
-    /// Answers on their way.
+    /// Responses that have not been delivered yet.
     pending: VecDeque<LifecycleEvent>,
     timers: BTreeSet<Timer>,
     told_started: u32,
@@ -182,7 +183,8 @@ impl World {
 }
 
 proptest! {
-    /// Whatever comes, in whatever order: one terminal fact at most, nothing after the end.
+    /// For any sequence of events, there is at most one terminal fact, and no action after the
+    /// final state.
     #[test]
     fn no_order_of_events_tells_two_ends(
         events in prop::collection::vec(any_event(), 0..60),
@@ -199,7 +201,8 @@ proptest! {
         prop_assert!(started <= 1);
     }
 
-    /// In any world, at any moment, a kill ends the run, with one terminal fact and nothing left.
+    /// In any environment and at any moment, a kill ends the run with one terminal fact and leaves
+    /// no VM or timer.
     #[test]
     fn a_kill_always_ends_the_run(
         adopted in any::<bool>(),
@@ -219,7 +222,7 @@ proptest! {
         for action in run.on(first) {
             world.carry_out(action, 1);
         }
-        // Life, with good luck and bad.
+        // Run a random script of orders, timeouts and failures.
         for (choice, luck, order) in script {
             let event = match choice {
                 0 => Some(LifecycleEvent::Order(OrderEvent::Stop(order))),
@@ -240,7 +243,7 @@ proptest! {
                 world.carry_out(action, luck);
             }
         }
-        // The kill, and then only what the world answers.
+        // Send the kill, then deliver only the environment's responses.
         for action in run.on(LifecycleEvent::Order(OrderEvent::Kill)) {
             world.carry_out(action, 1);
         }
@@ -257,7 +260,8 @@ proptest! {
         prop_assert!(world.timers.is_empty(), "timers left: {:?}", world.timers);
     }
 
-    /// A stop with a grace ends every run too, however deaf process and guest are, by timers alone.
+    /// The timers alone make a stop with a grace period end every run, even if the process and the
+    /// guest ignore all signals.
     #[test]
     fn a_stop_with_a_grace_always_ends_the_run(
         seconds in 0..100_u32,

@@ -15,12 +15,12 @@ use object_store::Error;
 use object_store::path::Path;
 use std::sync::atomic::Ordering;
 
-/// Most backups of an endpoint's volumes in one store that people made. Schedules have bounds of
-/// their own.
+/// Maximum number of manual backups per endpoint in one store. Schedules have their own limits.
 pub const BY_HAND_MAX: usize = 256;
 
 impl BackupStore {
-    /// Refuses one more that people make. Those that are made at the same time are not counted.
+    /// Fails if the endpoint has reached its limit of manual backups. Backups that are still in
+    /// progress are not counted.
     pub async fn check_room(&self, endpoint: EndpointId) -> Result<(), String> {
         let all = self.list(endpoint).await?;
         if all.iter().filter(|backup| is_manual_backup(backup)).count() < BY_HAND_MAX {
@@ -33,7 +33,7 @@ impl BackupStore {
         ))
     }
 
-    /// Deletes the backup `volume/name`, and the pieces that no other one needs.
+    /// Deletes the backup `volume/name`, and the chunks that no other backup needs.
     pub async fn remove(
         &self,
         endpoint: EndpointId,
@@ -47,8 +47,8 @@ impl BackupStore {
         if self.clear(&folder, since, is_it).await? == 0 { Err(none()) } else { Ok(()) }
     }
 
-    /// Of the volume's series of `name` so many `older` ones stay, and all of an earlier volume
-    /// that was called the same.
+    /// Applies retention to the series of `name`: keeps `older` earlier backups of this volume, and
+    /// all backups of a previous volume with the same name.
     pub(super) async fn retain(
         &self,
         folder: &Path,
@@ -69,9 +69,9 @@ impl BackupStore {
         self.clear(folder, since, is_surplus).await.map(drop)
     }
 
-    /// Deletes the backups that are surplus, asked of the newest first, and then pieces that no
-    /// list names. What came after `since` may belong to a backup that has no list yet. Answers how
-    /// many backups went.
+    /// Deletes the backups for which `is_surplus` holds, which is called newest first, and then the
+    /// unreferenced chunks. Chunks written after `since` are kept, because they may belong to a
+    /// backup that has no manifest yet. Returns the number of deleted backups.
     async fn clear(
         &self,
         folder: &Path,
@@ -81,7 +81,7 @@ impl BackupStore {
         let ChunkListing { chunks: mut unnamed, marked } = self.chunks(folder).await?;
         unnamed.retain(|_, came| *came < since);
         let mut surplus = Vec::new();
-        // Their times make them ascend.
+        // Names end in a timestamp, so reverse order is newest first.
         for name in self.names(folder).await?.iter().rev() {
             let Some(list) = self.list_of(folder, name).await? else { continue };
             if is_surplus(name, &list) {
@@ -101,7 +101,7 @@ impl BackupStore {
         Ok(count)
     }
 
-    /// An object that is already gone is no error.
+    /// Deletes the objects. A missing object is not an error.
     pub(super) async fn delete(&self, paths: Vec<Path>) -> Result<(), String> {
         let Some(bucket) = &self.bucket else { return self.delete_in_bulk(paths).await };
         if !bucket.lacks_bulk_delete.load(Ordering::Relaxed) {

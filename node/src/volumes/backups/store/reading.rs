@@ -17,12 +17,12 @@ enum ChunkStatus {
     Whole,
     Missing,
     Changed,
-    /// The store has it but does not give it out; with its error.
+    /// The store has the chunk but refuses to return it. Holds the error message.
     Unreadable(String),
 }
 
 impl BackupStore {
-    /// Into a new file of the volume's size, with holes. Each piece is checked.
+    /// Restores a backup into a new sparse file of the volume's size, verifying each chunk.
     pub async fn load(
         &self,
         volume: &Volume,
@@ -49,7 +49,7 @@ impl BackupStore {
         client.while_there(self.read(&folder, backup, list, Some(file), client)).await
     }
 
-    /// Reads it, and compares it with its digests.
+    /// Reads a backup and checks each chunk against its digest.
     pub async fn verify(
         &self,
         endpoint: EndpointId,
@@ -60,7 +60,7 @@ impl BackupStore {
         client.while_there(self.read(&folder, backup, list, None, client)).await
     }
 
-    /// Reads all pieces, and writes them where they belong in a file, if there is one.
+    /// Reads and verifies all chunks. If `file` is given, writes each chunk at its offset.
     async fn read(
         &self,
         folder: &Path,

@@ -1,9 +1,10 @@
-//! Which stored chunks a new backup may refer to instead of uploading them.
+//! Decides which stored chunks a new backup may refer to instead of uploading them.
 //!
 //! A listing is not enough: an archived object is listed, and even answers HEAD, but cannot be
-//! read. So one byte of each chunk is read before it is reused. A chunk that fails, or that a verify
-//! or restore marked as corrupt, is uploaded again, which repairs the older backups too.
-//! Does not: find corruption, for which the whole chunk must be read.
+//! read. So one byte of each chunk is read before it is reused. A chunk that fails, or that a
+//! verify or restore marked as corrupt, is uploaded again, which repairs the older backups too.
+//!
+//! The probe does not detect corruption, which would require reading the whole chunk.
 
 use super::{BackupStore, ChunkListing, chunk_path, marker_path};
 use crate::volumes::backups::chunks::Digest;
@@ -22,11 +23,11 @@ pub struct Reuse {
 
 #[derive(Default)]
 struct ReuseState {
-    /// Listed, and not known to be bad.
+    /// Chunks that are in the listing and not known to be bad.
     listed: BTreeSet<Digest>,
-    /// Probed, uploaded, or being uploaded.
+    /// Chunks that were probed successfully, have been uploaded, or are being uploaded.
     good: BTreeSet<Digest>,
-    /// Uploaded in place of a bad one, or bad and not needed so far.
+    /// Chunks that were found unreadable or corrupt, whether or not they have been replaced since.
     bad: BTreeSet<Digest>,
 }
 
@@ -63,12 +64,13 @@ impl Reuse {
         is_readable
     }
 
-    /// Whether the caller has to upload this chunk. True at most once for each.
+    /// Returns whether the caller must upload this chunk. Returns `true` at most once per chunk.
     pub async fn claim_upload(&self, digest: Digest) -> bool {
         !self.is_usable(digest).await && self.state().good.insert(digest)
     }
 
-    /// The number of bad chunks that were replaced, and the markers that this made obsolete.
+    /// Returns the number of bad chunks that were replaced, and the corruption markers that have
+    /// become obsolete.
     pub fn replaced(&self) -> (usize, Vec<Path>) {
         let state = self.state();
         let obsolete = self.marked.intersection(&state.good);

@@ -1,4 +1,4 @@
-//! Makes a backup: uploads the chunks that the store lacks, then the list.
+//! Creates a backup: uploads the chunks that the store lacks, then the manifest.
 
 use super::reuse::Reuse;
 use super::{
@@ -15,12 +15,13 @@ use std::io;
 use std::sync::Arc;
 use tokio::task::JoinSet;
 
-/// Stored chunks that are probed at once.
+/// Maximum number of stored chunks that are probed concurrently.
 const PROBES: usize = 32;
 
 impl BackupStore {
-    /// `base`: a backup that is here; `shown` knows what changed since. Of the backup's series `keep` stay, all
-    /// if that is 0.
+    /// Creates the backup `name` from `export`. `base` is an existing backup, and `export` reports
+    /// the changes since then. Retention keeps `keep` backups of the series, or all of them if
+    /// `keep` is 0.
     pub async fn save(
         &self,
         volume: &Volume,
@@ -33,7 +34,7 @@ impl BackupStore {
         self.save_with_warnings(volume, name, base, shown, keep, client).await.map(drop)
     }
 
-    /// [`Self::save`], which returns what the owner should know although the backup is whole.
+    /// Like [`Self::save`], but also returns warnings for the owner about a backup that succeeded.
     pub async fn save_with_warnings(
         &self,
         volume: &Volume,
@@ -60,7 +61,7 @@ impl BackupStore {
             if let (Some(older), Some(job)) = (keep.checked_sub(1), &volume.job)
                 && let Err(error) = self.retain(&folder, volume, name, older, job.since).await
             {
-                // The next backup tries again.
+                // The next backup retries the deletion.
                 warnings.push(format!("old backups were not deleted: {error}"));
             }
             for warning in &warnings {
@@ -71,7 +72,8 @@ impl BackupStore {
         client.while_there(saving).await
     }
 
-    /// What does not stand in the base's list as it is now, and then the list.
+    /// Uploads the chunks that cannot be reused from the base's manifest, and then the new
+    /// manifest.
     async fn write(
         &self,
         folder: &Path,
@@ -81,7 +83,8 @@ impl BackupStore {
         shown: &mut dyn DiskExport,
         client: &JobClient,
     ) -> Result<Arc<Reuse>, String> {
-        // A directory that is gone, as where nothing is mounted, would be made anew below.
+        // Fail early if the directory is missing, for example because it is not mounted. The writes
+        // below would recreate it.
         self.sync().await?;
         self.forget_drafts(folder).await?;
         let mut chunks = match base {
@@ -140,7 +143,7 @@ impl BackupStore {
         self.sync().await.map(|()| reuse)
     }
 
-    /// Sends a piece, unless it is there or on its way.
+    /// Uploads a chunk, unless it is already stored or being uploaded.
     async fn send(
         self,
         folder: Path,

@@ -1,8 +1,8 @@
-//! Stores that archive, corrupt or refuse to delete objects.
+//! Tests with stores that archive, corrupt or refuse to delete objects.
 
 use super::*;
 
-/// One short piece, so that these tests hash little.
+/// Creates a disk with one short chunk, so that these tests spend little time hashing.
 fn small_disk() -> Disk {
     let mut disk = Disk { pieces: BTreeMap::new(), changed: BTreeSet::new(), read: Vec::new() };
     disk.write(4, 1);

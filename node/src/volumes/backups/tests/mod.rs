@@ -16,11 +16,11 @@ use std::collections::BTreeSet;
 use std::io;
 use std::ops::Range;
 
-/// The last piece is a short one.
+/// Size of the test disk. Its last chunk is shorter than the others.
 const SIZE: Bytes = Bytes(4 * PIECE + 1000);
 const ENDPOINT: EndpointId = EndpointId::SYSTEM;
 
-/// Lies in memory.
+/// An in-memory disk.
 struct Disk {
     pieces: BTreeMap<u64, Vec<u8>>,
     changed: BTreeSet<u64>,
@@ -28,7 +28,7 @@ struct Disk {
 }
 
 impl Disk {
-    /// Of five pieces one has no content.
+    /// Creates a disk of five chunks, one of which is empty.
     fn new() -> Disk {
         let mut disk = Disk {
             pieces: BTreeMap::new(),
@@ -73,7 +73,7 @@ impl DiskExport for Disk {
     }
 }
 
-/// Its job began after all that is in the store.
+/// Returns a volume whose job started later than every object in the store was written.
 fn volume() -> Volume {
     let job = VolumeJob {
         work: VolumeWork::DropSnapshot { name: String::new() },
@@ -227,7 +227,7 @@ async fn people_make_so_many_backups_and_schedules_go_on() {
         std::fs::write(folder.join(name + ".json"), "").unwrap();
     };
     for number in 1..BY_HAND_MAX {
-        // Those of volumes that are gone count, too.
+        // Backups of deleted volumes count too.
         place(&format!("volume-{}", number % 3), format!("manual-20261217T{number:06}Z"));
         place("volume-1", format!("nightly-20261217T{number:06}Z"));
     }
@@ -330,7 +330,8 @@ async fn a_damaged_backup_is_told_and_not_taken() {
     let told = "backup volume-1/first is damaged: 1 chunk is missing, 1 is corrupt";
     assert_eq!(verify(&store, "first").await.unwrap_err(), told);
     assert_eq!(load(&store, "first").await.unwrap_err(), told);
-    // Both are sent again, though they have not changed.
+    // The next backup uploads both damaged chunks again, although they have not changed on the
+    // disk.
     save(&store, "second", Some("first"), &mut disk, 0).await.unwrap();
     assert_eq!(disk.read.len(), 2);
 }

@@ -1,4 +1,4 @@
-//! A stand-in for an S3 server: one bucket, two entries a page.
+//! A mock S3 server with one bucket, which returns two entries per listing page.
 
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
@@ -21,15 +21,15 @@ pub struct StandIn {
 #[derive(Default)]
 pub struct Bucket {
     pub objects: BTreeMap<String, Vec<u8>>,
-    /// So many are taken, and then refused.
+    /// Number of further PUT requests to accept before denying them.
     pub puts_left: usize,
-    /// So many requests fail next.
+    /// Number of upcoming requests that fail with status 500.
     pub stumbles: usize,
     /// Keys that are listed but cannot be read until they are written again.
     pub archived: BTreeSet<String>,
-    /// Requests with these methods get these statuses.
+    /// The error status to return for each unsupported method.
     pub unsupported: BTreeMap<&'static str, u16>,
-    /// The method of each request.
+    /// The methods of the requests received so far.
     pub methods: Vec<String>,
 }
 

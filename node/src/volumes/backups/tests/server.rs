@@ -1,4 +1,4 @@
-//! The life of backups on an S3 server: a mock, and SeaweedFS.
+//! Tests of the backup lifecycle on S3 servers: a mock and SeaweedFS.
 
 use super::*;
 use crate::volumes::backups::s3::{Bucket, Settings};
@@ -13,7 +13,7 @@ use tokio::process::{Child, Command};
 
 const START_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// All its listeners are on loopback. It is killed when this is dropped.
+/// A SeaweedFS process that listens only on loopback. It is killed when this value is dropped.
 struct SeaweedFs {
     address: String,
     _process: Child,
@@ -22,7 +22,7 @@ struct SeaweedFs {
 }
 
 impl SeaweedFs {
-    /// Returns once the bucket takes objects.
+    /// Starts the server and waits until the bucket accepts objects.
     async fn start(program: std::ffi::OsString) -> SeaweedFs {
         let directory = tempfile::tempdir().unwrap();
         let keys = serde_json::json!([{"accessKey": "hush-id", "secretKey": "hush-key"}]);
@@ -59,7 +59,7 @@ impl SeaweedFs {
     }
 }
 
-/// The bucket without a backup store in between.
+/// Opens the bucket directly, bypassing the backup store.
 fn direct(address: &str) -> Bucket {
     let BackupStoreOptions { url, options, .. } = bucket_options(address);
     Bucket::open(&url.parse().unwrap(), &Settings::new(&options, []).unwrap()).unwrap()
