@@ -31,7 +31,7 @@ const GUEST_EVENTS: usize = 32;
 const ADOPT_RETRY: Duration = Duration::from_secs(1);
 /// How long to wait for a disk that another host holds, for example while its run shuts down. The
 /// timeout restarts whenever an inspection on that host refreshes its marker (see
-/// [`crate::agent::Visit`]).
+/// [`crate::agent::InspectVm`]).
 const DISK_TIMEOUT: Duration = Duration::from_secs(8);
 const DISK_RETRY: Duration = Duration::from_millis(250);
 /// Maximum length of a flush error, in characters. The guest's text enters the replicated log.
