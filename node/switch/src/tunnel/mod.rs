@@ -10,7 +10,7 @@
 //! and flood protection.
 //!
 //! Guarantees:
-//! - Only the peers from the last [`Tunnel::know`] can send or receive.
+//! - Only the peers from the last [`Tunnel::set_peers`] can send or receive.
 //! - A session exists only with peers that have traffic.
 //! - A restarted switch is reachable within one round trip, because it starts a handshake with any
 //!   peer that uses a lost session.
