@@ -1,4 +1,4 @@
-//! An image registry of the test's own, where the hosts of a cell reach it: Debian's `docker-registry`.
+//! A private image registry that a cell's hosts can reach. It is Debian's `docker-registry`.
 
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
@@ -7,19 +7,19 @@ use std::time::Duration;
 use crate::cell::Cell;
 use crate::{from_environment, wait};
 
-/// `ann` with the password `secret`, as `htpasswd -B` writes it.
+/// The htpasswd file: user `ann` with the password `secret`, as written by `htpasswd -B`.
 const USERS: &str = "ann:$2b$05$abcdefghijklmnopqrstuuOQiyCxlgf/oeuTqixKmWdcYUh4Hjl0a\n";
 
 pub struct Registry {
-    /// `address:port`, as a part of image names.
+    /// The `address:port` prefix of image names in this registry.
     pub address: String,
-    /// What it has stored, and its log.
+    /// Holds the registry's storage and log.
     pub directory: tempfile::TempDir,
     process: Child,
 }
 
 impl Registry {
-    /// Starts one beside the first host of `cell`, which knows one user.
+    /// Starts a registry with one user account on the first host of `cell`.
     pub fn start(cell: &Cell, port: u16) -> Registry {
         let directory = tempfile::tempdir().expect("a directory for the registry");
         let description = cell.description();
@@ -37,7 +37,8 @@ impl Registry {
         std::fs::write(directory.path().join("config.yml"), config).expect("a configuration");
         let program = from_environment("DOCKER_REGISTRY");
         let serve = [program.clone(), "serve".to_owned(), path("config.yml")];
-        // Hosts in namespaces reach each other, and nothing that listens on the machine.
+        // Hosts in namespaces can reach each other but not the test machine, so run the registry in
+        // a host's namespace.
         let mut command = match description["isolation"].as_str() {
             Some("namespaces") => {
                 let name = description["name"].as_str().expect("the cell's name");
@@ -70,12 +71,12 @@ impl Registry {
         std::fs::read_to_string(self.directory.path().join("log")).unwrap_or_default()
     }
 
-    /// `address:port/name`.
+    /// The full image name, `address:port/name`.
     pub fn name(&self, name: &str) -> String {
         format!("{}/{name}", self.address)
     }
 
-    /// Files of all blobs that it has.
+    /// The directory of the registry's blobs.
     pub fn blobs(&self) -> PathBuf {
         self.directory.path().join("data/docker/registry/v2/blobs/sha256")
     }

@@ -1,4 +1,5 @@
-//! What each release left in `tests/releases/<commit>`: lists of its names, and state that it wrote.
+//! The fixtures of each release in `tests/releases/<commit>`: lists of its public names, and state
+//! that it wrote.
 
 use std::path::{Path, PathBuf};
 
@@ -10,7 +11,7 @@ pub fn directory(commit: &str) -> PathBuf {
 /// The directories of all releases.
 ///
 /// # Panics
-/// If there is none: a test over all of them would check nothing.
+/// If there are no releases, because a test over all of them would check nothing.
 pub fn all() -> Vec<PathBuf> {
     let entries = std::fs::read_dir(root()).expect("tests/releases can be read");
     let paths = entries.map(|entry| entry.expect("a directory entry").path());

@@ -1,5 +1,5 @@
-//! Three schedulers, each in a network namespace of its own, and what can befall them: death, a
-//! pause, the loss of what they send or hear, and another release. A host without guests, if wanted.
+//! Three schedulers, each in its own network namespace, with fault injection: kill, pause, one-way
+//! partitions, and restart as another release. Optionally, there is one host without guests.
 
 use std::fs::File;
 use std::path::PathBuf;
@@ -16,13 +16,13 @@ use crate::{from_environment, wait};
 
 pub const REPLICAS: usize = 3;
 
-/// Where each serves `/v1`, inside its own namespace.
+/// The URL at which each scheduler serves `/v1`, inside its own namespace.
 pub const API: &str = "http://127.0.0.1:7101";
 
-/// Name of the host, if there is one.
+/// The name of the optional host.
 pub const HOST: &str = "h1";
 
-/// Served in the namespace of the first scheduler.
+/// The node's metrics URL, inside the namespace of the first scheduler.
 pub const NODE_METRICS: &str = "http://127.0.0.1:7161/metrics";
 
 pub struct Schedulers {
@@ -35,7 +35,7 @@ pub struct Schedulers {
 struct Process {
     child: Child,
     kind: &'static str,
-    /// The namespace.
+    /// The index of the process's namespace.
     at: usize,
     config: PathBuf,
 }
@@ -57,7 +57,8 @@ impl Process {
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(log.expect("a log file"))
-            // Who reads a process's last words wants its reason there, not the frames behind it.
+            // Disable backtraces, so that the last log lines show the error message and not stack
+            // frames.
             .env("RUST_BACKTRACE", "0")
             .spawn()
             .expect("`ip` is on PATH");
@@ -84,12 +85,12 @@ impl Process {
 }
 
 impl Schedulers {
-    /// Starts them; they need a moment to elect a leader.
+    /// Starts the schedulers. Does not wait for a leader election.
     pub fn start(name: &str, subnet: u8) -> Schedulers {
         Schedulers::start_with(&from_environment("BERTH_BIN"), name, subnet)
     }
 
-    /// As `start`, with another `berth`.
+    /// Like `start`, with another `berth` binary.
     pub fn start_with(program: &str, name: &str, subnet: u8) -> Schedulers {
         let state = tempfile::Builder::new().prefix("berth-").tempdir().expect("a state directory");
         let islands = Islands::make(name, subnet, REPLICAS);
@@ -115,7 +116,7 @@ impl Schedulers {
         self.islands.doors()
     }
 
-    /// kill -9.
+    /// Kills a scheduler with SIGKILL.
     pub fn kill(&mut self, at: usize) {
         self.replicas[at].kill();
     }
@@ -129,21 +130,22 @@ impl Schedulers {
         self.replicas[at] = Process::start(&self.islands, program, "scheduler", at, config);
     }
 
-    /// As its operator would.
+    /// Stops a scheduler with SIGTERM, and asserts that it exits successfully.
     pub fn stop(&mut self, at: usize) {
         self.replicas[at].signal(Signal::TERM);
         let status = self.replicas[at].await_end();
         assert!(status.success(), "scheduler {}: {status}\n{}", at + 1, self.last_words());
     }
 
-    /// What one says that ends by itself.
+    /// Waits for a scheduler to exit with an error, and returns the last log lines of all
+    /// schedulers.
     pub fn await_refusal(&mut self, at: usize) -> String {
         let status = self.replicas[at].await_end();
         assert!(!status.success(), "scheduler {} ended as if it were told to", at + 1);
         self.last_words()
     }
 
-    /// Starts a host beside the first scheduler, or its node anew.
+    /// Starts a node in the first scheduler's namespace, or restarts the node if it is running.
     pub fn start_node(&mut self, program: &str) {
         let config = match self.node.take() {
             None => self.configure_node(),
@@ -193,7 +195,7 @@ impl Schedulers {
         self.replicas[at].signal(Signal::CONT);
     }
 
-    /// None of the others hears it.
+    /// Drops all packets from this scheduler to the other schedulers.
     pub fn mute(&self, at: usize) {
         self.others(at).for_each(|other| self.islands.cut(at, other));
     }
@@ -202,7 +204,7 @@ impl Schedulers {
         self.others(at).for_each(|other| self.islands.mend(at, other));
     }
 
-    /// It hears none of the others.
+    /// Drops all packets from the other schedulers to this scheduler.
     pub fn deafen(&self, at: usize) {
         self.others(at).for_each(|other| self.islands.cut(other, at));
     }
@@ -211,7 +213,7 @@ impl Schedulers {
         self.others(at).for_each(|other| self.islands.mend(other, at));
     }
 
-    /// The last lines that each has logged.
+    /// The last log lines of each scheduler.
     fn last_words(&self) -> String {
         let mut words = String::new();
         for at in 1..=REPLICAS {
@@ -236,7 +238,8 @@ impl Drop for Schedulers {
             eprintln!("{}", self.last_words());
         }
         for process in self.replicas.iter_mut().chain(&mut self.node) {
-            // An error means that it has ended; a paused one dies as well.
+            // An error means that the process has already exited. SIGKILL also ends a paused
+            // process.
             let _ = process.child.kill();
             let _ = process.child.wait();
         }
@@ -263,5 +266,5 @@ fn configuration(islands: &Islands, at: usize, folder: &std::path::Path, tls: &T
     )
 }
 
-/// How long a group may take until all of it serves.
+/// Timeout for all replicas of a Raft group to become ready.
 pub const READY: Duration = Duration::from_secs(60);

@@ -1,5 +1,5 @@
-//! Containers that do over the network what they are told: so a test looks at names, frames and ports by
-//! using them, also while no scheduler and no node lives.
+//! Containers that serve a shell over TCP. Tests use them to exercise DNS, forwarding and published
+//! ports, even while no scheduler or node is running.
 
 use std::io::{self, Read as _, Write as _};
 use std::net::{Ipv4Addr, Shutdown, TcpStream};
@@ -7,20 +7,21 @@ use std::time::Duration;
 
 use crate::wait;
 
-/// Where they listen.
+/// The container port on which the shell listens.
 pub const PORT: u16 = 7;
 
-/// The command of such a busybox container: it serves a shell on every connection.
+/// The busybox command that serves a shell on every connection.
 pub const COMMAND: [&str; 6] = ["nc", "-ll", "-p", "7", "-e", "sh"];
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// What `script` says in the container that `port` of this machine leads to, once it says anything.
+/// Runs `script` in the container that is published at localhost `port`. Retries until there is
+/// output, and returns it.
 pub fn ask(port: u16, script: &str) -> String {
     ask_over(|| TcpStream::connect((Ipv4Addr::LOCALHOST, port)), script)
 }
 
-/// The same of the container that `connect` reaches.
+/// Like `ask`, but uses `connect` to reach the container.
 pub fn ask_over(connect: impl Fn() -> io::Result<TcpStream>, script: &str) -> String {
     wait::until(LIMIT, &format!("a container answers `{script}`"), || {
         match connect().and_then(|stream| say(stream, script)) {

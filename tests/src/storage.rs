@@ -1,5 +1,5 @@
-//! What can befall a shared datastore: one host loses it, or it keeps the locks of a host that is gone. And when a
-//! disk on it was written.
+//! Fault injection for a shared datastore: one host loses access, or the datastore retains a dead
+//! host's locks. Also records when a disk was written.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -17,27 +17,29 @@ use crate::hosts::Host;
 use crate::{from_environment, wait};
 
 const LIMIT: Duration = Duration::from_secs(120);
-/// Bytes that QEMU locks in a disk: that it writes it, and that nobody else may.
+/// The byte offsets that QEMU locks in a disk image: one to hold write permission, and one to deny
+/// it to others.
 const WRITER: [u16; 2] = [101, 201];
 
-/// Keeper and node of one host, started anew with mounts of their own; they end when this is dropped.
-/// Hypervisors keep the files that they have open, so nothing but the keeper stops them from writing.
+/// A host's keeper and node, restarted in private mount namespaces and killed on drop. Hypervisors
+/// keep their open files, so only the keeper can stop them from writing.
 pub struct OwnMounts {
     processes: Vec<Child>,
-    /// Of file systems that never answer.
+    /// The `/dev/fuse` handles of FUSE mounts that never respond.
     servers: Vec<File>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Loss {
-    /// As a file server that is out of reach.
+    /// Accesses block, as with an unreachable file server.
     Hangs,
-    /// As a mount that is gone.
+    /// Accesses fail, as with a missing mount.
     Fails,
 }
 
 impl OwnMounts {
-    /// `berth up` must be gone.
+    /// Restarts the host's keeper and node in private mount namespaces. `berth up` must have
+    /// exited.
     pub fn give(cell: &Cell, host: &Host) -> OwnMounts {
         let mut own = OwnMounts { processes: Vec::new(), servers: Vec::new() };
         for (kind, ready) in [("keeper", "lease is held"), ("node", "registered with the leader")] {
@@ -101,14 +103,15 @@ impl Drop for OwnMounts {
     fn drop(&mut self) {
         self.servers.clear();
         for process in &mut self.processes {
-            // An error means that it has ended.
+            // An error means that the process has already exited.
             let _ = process.kill();
             let _ = process.wait();
         }
     }
 }
 
-/// `mount` or `umount` among the mounts of a process; neither looks at what is mounted.
+/// A `mount` or `umount` command in the mount namespace of a process. The flags keep it from
+/// accessing the mount point, which may hang.
 fn inside(process: &Child, program: &str) -> Command {
     let mut command = Command::new("nsenter");
     command.arg(format!("--mount=/proc/{}/ns/mnt", process.id()));
@@ -121,8 +124,8 @@ fn succeed(command: &mut Command) {
     assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
 }
 
-/// Takes, beside them, the locks of the hypervisor that writes `disk` and of its host's keeper: they stay after
-/// the host's death, until these files are closed.
+/// Takes shared copies of the locks held by the hypervisor that writes `disk` and by its host's
+/// keeper. The locks then outlive the host, until the returned files are closed.
 pub fn retain_locks(datastore: &Path, host_id: &str, disk: &Path) -> [File; 2] {
     let keeper = datastore.join("leases").join(format!("{host_id}.lock"));
     [(disk, &WRITER[..]), (&keeper, &[0])].map(|(path, bytes)| {
@@ -132,7 +135,7 @@ pub fn retain_locks(datastore: &Path, host_id: &str, disk: &Path) -> [File; 2] {
     })
 }
 
-/// Times at which a file was seen to have been written, in milliseconds since 1970, until it is dropped.
+/// Records a file's modification times, in Unix milliseconds, until dropped.
 pub struct Writes(Arc<Mutex<BTreeSet<u64>>>);
 
 impl Writes {

@@ -1,9 +1,10 @@
 //! Shares VM templates between the cells of one test run.
 //!
-//! Without its template, the first container of each size boots on every host while the template is made. That
-//! costs a cell half a minute of CPU under TCG. So a cell that ends leaves the templates of the two common sizes
-//! in the directory `BERTH_TEMPLATES`, and later cells start with them. Nobody writes to a template, so hard
-//! links do. Sharing only saves time: a cell that gets no template makes its own.
+//! Without its template, the first container of each size boots cold on every host while the
+//! template is built. That costs a cell half a minute of CPU under TCG. So when a cell ends, it
+//! leaves the templates of the two common sizes in the directory `BERTH_TEMPLATES`, and later cells
+//! start with them. Templates are read-only, so hard links are enough. Sharing only saves time: a
+//! cell that gets no template builds its own.
 
 use std::fs;
 use std::io;
@@ -13,12 +14,13 @@ use berth_model::endpoint::EndpointDefaults;
 use berth_model::{Bytes, Demand};
 use berth_node_hypervisor::qemu::clones::{NetworkBackend, TemplateKind};
 
-/// The shared templates of cells whose hosts have one network driver.
+/// The directory of shared templates for one network driver.
 pub struct Templates(PathBuf);
 
 impl Templates {
-    /// For a cell with these arguments. `None` if nothing is shared, or if its hosts have different drivers: a
-    /// node deletes the templates of the other driver when it starts.
+    /// Returns the shared templates for a cell with these arguments. `None` if sharing is off, or
+    /// if the hosts have different drivers, because a node deletes the other driver's templates
+    /// when it starts.
     pub fn shared(arguments: &[String]) -> Option<Templates> {
         let mut drivers = arguments.windows(2).filter(|pair| pair[0] == "--network-driver");
         let has_namespaces =
@@ -29,7 +31,7 @@ impl Templates {
         Some(Templates(Path::new(&directory).join(driver)))
     }
 
-    /// Puts them into a cell's state directory; returns how many.
+    /// Links the shared templates into a cell's state directory, and returns their number.
     pub fn give_to(&self, state: &Path) -> usize {
         link_all(&self.0, &state.join("templates"))
     }
@@ -45,7 +47,8 @@ fn link_all(from: &Path, to: &Path) -> usize {
     common.filter(|entry| link(&entry.path(), &to.join(entry.file_name())).is_ok()).count()
 }
 
-/// Whether it is a finished template for containers with the default memory or with `-m 64m`.
+/// Whether a directory is a finished template for containers with the default memory or with `-m
+/// 64m`.
 fn is_common(template: &Path) -> bool {
     let is_hidden =
         template.file_name().is_some_and(|name| name.to_string_lossy().starts_with('.'));
@@ -57,7 +60,7 @@ fn is_common(template: &Path) -> bool {
     })
 }
 
-/// The copy appears whole or not at all. Fails if it exists.
+/// Copies a template atomically, using hard links. Fails if the copy exists.
 fn link(template: &Path, copy: &Path) -> io::Result<()> {
     let parent = copy.parent().expect("a template is in a directory");
     fs::create_dir_all(parent)?;

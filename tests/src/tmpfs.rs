@@ -1,10 +1,10 @@
-//! A file system of the test's own in memory, whose size can be changed while it is used: what a
-//! full disk looks like, without filling one. And one that cannot be written.
+//! Mounts for tests: a resizable tmpfs, which simulates a full disk without filling a real disk,
+//! and a read-only bind mount.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-/// Unmounted when it is dropped; what uses it must be gone by then.
+/// A tmpfs that is unmounted on drop. Its users must have exited by then.
 pub struct Tmpfs {
     directory: tempfile::TempDir,
 }
@@ -24,7 +24,7 @@ impl Tmpfs {
         self.directory.path()
     }
 
-    /// Leaves so much room beyond what is used now.
+    /// Resizes the file system so that `mib` MiB are free.
     pub fn shrink_to_free_mib(&self, mib: u64) {
         let used = ask("df", &["--output=used", "--block-size=1K", text(self.path())]);
         let used: u64 = used.lines().nth(1).and_then(|n| n.trim().parse().ok()).expect("a number");
@@ -46,14 +46,14 @@ impl Drop for Tmpfs {
     }
 }
 
-/// Another path to a directory, by which nothing can be written. Unmounted when it is dropped.
+/// A read-only bind mount of a directory, unmounted on drop.
 pub struct ReadOnly {
     directory: tempfile::TempDir,
 }
 
 impl ReadOnly {
     /// # Panics
-    /// As [`Tmpfs::mount`] does.
+    /// If this user may not mount, like [`Tmpfs::mount`].
     pub fn view(of: &Path) -> ReadOnly {
         let directory = tempfile::Builder::new().prefix("berth-read-only-").tempdir();
         let directory = directory.expect("a directory to mount on");
@@ -82,8 +82,8 @@ fn unmount(path: &Path) {
     }
 }
 
-/// A directory that stands in for `datastores` in a state directory, so that a cell's datastores
-/// lie on this file system.
+/// Links `datastores` in a state directory to `tmpfs`, so that the cell's datastores are stored
+/// there.
 pub fn put_datastores_on(tmpfs: &Tmpfs, state: &Path) {
     let link: PathBuf = state.join("datastores");
     std::os::unix::fs::symlink(tmpfs.path(), link).expect("a link in the state directory");

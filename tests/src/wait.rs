@@ -1,8 +1,8 @@
-//! Waiting for a condition, with a deadline and a word on what was waited for.
+//! Polls for a condition until a deadline, and names the condition on timeout.
 
 use std::time::{Duration, Instant};
 
-/// Of the pause between two looks.
+/// Bounds of the polling interval.
 const SHORTEST: Duration = Duration::from_millis(20);
 const LONGEST: Duration = Duration::from_millis(250);
 
@@ -12,10 +12,10 @@ pub fn now() -> Instant {
     Instant::now()
 }
 
-/// Asks `condition` until it gives a value.
+/// Polls `condition` until it returns `Ok`.
 ///
 /// # Panics
-/// After `limit`, with `what` and the last reason that `condition` gave.
+/// After `limit`, with `what` and the last error that `condition` returned.
 pub fn until<T>(
     limit: Duration,
     what: &str,
@@ -34,12 +34,13 @@ pub fn until<T>(
     }
 }
 
-/// Between two looks at something that gives no notice of its change.
+/// Sleeps for the shortest polling interval.
 pub fn pause() {
     rest(SHORTEST);
 }
 
-/// Many a look is a process, and who starts one after the other takes a processor from what is waited for.
+/// Backs off when polls are slow. Many polls spawn a process, which takes CPU time from the awaited
+/// work.
 fn between_looks(look_took: Duration, waited: Duration) -> Duration {
     (look_took * 4).min(waited / 4).clamp(SHORTEST, LONGEST)
 }

@@ -1,8 +1,8 @@
-//! A database on a volume, behind a published port and with a client at work, while its host dies, is cut off, loses
-//! its datastore and stands still: it goes on elsewhere with all that the client was told, and is never executed
-//! twice at once.
+//! HA tests with a database on a volume, behind a published port and under client load. Its host
+//! dies, is partitioned, loses its datastore or freezes. The database must restart elsewhere with
+//! all acknowledged writes, and must never run twice at once.
 //!
-//! How long that takes is printed, and never asserted.
+//! Recovery times are printed, but never asserted.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -24,10 +24,10 @@ use serde_json::Value;
 const PORT_BASE: u16 = 27500;
 const PORT: u16 = PORT_BASE + 80;
 const LIMIT: Duration = Duration::from_secs(120);
-/// Longer than the leases of the default policy last.
+/// Longer than the lease duration of the default policy.
 const LEASE_AND_MORE: Duration = Duration::from_secs(13);
 
-/// Where the nodes reach the one scheduler.
+/// The port on which the only scheduler accepts node sessions.
 const NODES_PORT: u16 = PORT_BASE + 31;
 
 fn rounds() -> usize {
@@ -39,7 +39,7 @@ struct Story {
     hosts: Vec<Host>,
     cluster: String,
     client: Counter,
-    /// Epochs of runs that said something after a later one had.
+    /// Epochs of runs that produced output after a later run had.
     overlaps: Arc<Mutex<Vec<u64>>>,
     /// The disk of the database's volume.
     disk: PathBuf,
@@ -105,7 +105,8 @@ impl Story {
         self.is_whole();
     }
 
-    /// Its hypervisor keeps the locks of its disks meanwhile, as a file server does for a client that is gone.
+    /// The frozen hypervisor keeps its disk locks, as a file server would for a client that has
+    /// disappeared.
     fn a_host_that_stood_still_does_not_go_on(&mut self) {
         claim("a host that stood still past its lease ends what was given up");
         let (host, began) = (self.host(), wait::now());
@@ -139,7 +140,7 @@ impl Story {
         assert_ne!(casualty["restarted_on"], host.name.as_str(), "{casualty}");
         assert_eq!(self.ask(&["get", "host", &host.name])["state"], "connected");
         self.is_whole();
-        // The old run had rested for seconds before it was given up.
+        // The old run must have stopped writing well before it was fenced.
         let time = |key: &str| casualty[key].as_u64().expect("a time");
         let (decided, fenced) = (time("decided_at_ms"), time("fenced_at_ms"));
         assert_eq!(self.writes.within(decided - 1000..=fenced), [0; 0], "{casualty}");
@@ -158,7 +159,7 @@ impl Story {
         self.bring_back();
     }
 
-    /// They are kept until a start has failed on them, and for `at_least`.
+    /// The locks are held until a start has failed on them, and for at least `at_least`.
     fn locks_that_are_kept_are_waited_for(&mut self, at_least: Duration) {
         claim("nothing starts while the datastore keeps a dead host's locks, and that is measured");
         let (host, shared) = (self.host(), ["get", "datastore", "shared"]);
@@ -250,13 +251,13 @@ impl Story {
         command_line::json(&self.cell, 1, arguments)
     }
 
-    /// Where the database runs.
+    /// The host on which the database runs.
     fn host(&self) -> Host {
         let name = host_of(&self.cell, "db");
         self.hosts.iter().find(|host| host.name == name).expect("a host of the cell").clone()
     }
 
-    /// Answers the number of its incident.
+    /// Waits until the host has the condition `finding`, and returns its incident number.
     fn await_finding(&self, host: &Host, finding: &str) -> String {
         let what = format!("{} is {finding}", host.name);
         let shown = self.await_answer(&["get", "host", &host.name], &what, |shown| {
@@ -277,7 +278,8 @@ impl Story {
         })
     }
 
-    /// Until the client is served again; answers the casualty.
+    /// Waits until the database has restarted and serves the client. Returns the incident's
+    /// casualty record.
     fn await_recovery(&self, fault: &str, lost: &Host, number: &str, began: Instant) -> Value {
         let incident = self.await_incident(number, "the database is restarted", |incident| {
             incident["casualties"][0]["fate"] == "restarted"
@@ -295,14 +297,15 @@ impl Story {
         casualty
     }
 
-    /// Starts whatever was killed.
+    /// Restarts all killed processes, and waits until the cell is healthy.
     fn bring_back(&mut self) {
         self.cell.start();
         self.cell.kill_up();
         self.is_whole();
     }
 
-    /// All hosts are connected, and the database runs once and has all that it acknowledged.
+    /// Waits until no incident is open and exactly one database VM runs. Asserts that no
+    /// acknowledged write was lost and that no runs overlapped.
     fn is_whole(&self) {
         self.await_answer(&["incident", "list", "--open"], "no incident is open", |open| {
             open[0].is_null()
@@ -317,8 +320,9 @@ impl Story {
     }
 }
 
-/// Each run says `tick` five times a second, and its hypervisor writes that into `log.<epoch>` in `directory`,
-/// whatever else lives. So a log that gains one after a later log had one shows two runs at once.
+/// Detects overlapping runs. Each run prints `tick` five times a second, and its hypervisor writes
+/// that to `log.<epoch>` in `directory`, even without a node. Two runs overlap if an older log
+/// gains a tick after a newer log has a tick.
 fn watch_runs(directory: PathBuf) -> Arc<Mutex<Vec<u64>>> {
     wait::until(LIMIT, "the first run is heard", || {
         let heard = logs(&directory).values().any(|log| ticks(log) > 0);
@@ -330,7 +334,7 @@ fn watch_runs(directory: PathBuf) -> Arc<Mutex<Vec<u64>>> {
         let mut overtaken: BTreeMap<u64, usize> = BTreeMap::new();
         while Arc::strong_count(&found) > 1 {
             let mut is_overtaken = false;
-            // The newest first, so that what is counted of an older one is of a later time.
+            // Read the newest log first, so that an older log's count is always sampled later.
             for (epoch, log) in logs(&directory).iter().rev() {
                 let now = ticks(log);
                 if is_overtaken && overtaken.insert(*epoch, now).is_some_and(|then| now > then) {
@@ -344,7 +348,7 @@ fn watch_runs(directory: PathBuf) -> Arc<Mutex<Vec<u64>>> {
     overlaps
 }
 
-/// By epoch.
+/// The log files in `directory`, by epoch.
 fn logs(directory: &Path) -> BTreeMap<u64, PathBuf> {
     let epoch = |file: &Path| file.file_name()?.to_str()?.strip_prefix("log.")?.parse().ok();
     files_below(directory).into_iter().filter_map(|file| Some((epoch(&file)?, file))).collect()

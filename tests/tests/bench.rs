@@ -1,5 +1,4 @@
-//! `berth bench`: what it leaves where it is ended before it is done, and what it finds of storage and
-//! networks.
+//! Tests of `berth bench`: cleanup after an interruption, and the storage and network benchmarks.
 
 use std::collections::BTreeSet;
 use std::fs::{self, Permissions};
@@ -13,13 +12,14 @@ use berth_tests::{command_line, from_environment, wait};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-/// Of the host itself, whose speed is no matter here: a program `fio` that need not be installed.
+/// A fake `fio` for the host's baseline, whose speed is irrelevant here. The real program need not
+/// be installed.
 const FIO: &str = r#"#!/bin/sh
 job='{"read":{"iops":1},"write":{"iops":1}}'
 echo "{\"jobs\":[$job,$job,$job,$job,$job]}"
 "#;
 
-/// The same, of `qperf`.
+/// A fake `qperf` for the host's baseline.
 const QPERF: &str = r#"#!/bin/sh
 for test in tcp_bw:bw udp_bw:recv_bw tcp_lat:latency udp_lat:latency; do
   printf '%s:\n    %s  =  1 units\n' "${test%:*}" "${test#*:}"
@@ -123,7 +123,7 @@ fn a_bench_of_networks_leaves_no_container_no_network_and_no_rule() {
     assert!(!rules.to_string().contains("berth-bench"), "{rules}");
 }
 
-/// Puts a program into `directory`, and gives a `PATH` on which it comes first.
+/// Writes a script into `directory`, and returns a `PATH` that starts with that directory.
 fn with_program(directory: &Path, name: &str, text: &str) -> String {
     let file = directory.join(name);
     fs::write(&file, text).expect("the directory is ours");
@@ -131,7 +131,7 @@ fn with_program(directory: &Path, name: &str, text: &str) -> String {
     format!("{}:{}", directory.display(), from_environment("PATH"))
 }
 
-/// Of the figures that a bench has printed as JSON.
+/// The case names in a benchmark's JSON output.
 fn cases(said: Vec<u8>) -> BTreeSet<String> {
     let figures = String::from_utf8(said).expect("text");
     let cases = figures.lines().map(|line| {
@@ -141,11 +141,11 @@ fn cases(said: Vec<u8>) -> BTreeSet<String> {
     cases.collect()
 }
 
-/// Command lines of those whose configuration lies below `directory`.
+/// The command lines of the processes whose configuration file is below `directory`.
 fn schedulers(directory: &Path) -> Vec<String> {
     let below = format!("--config\0{}/", directory.display());
     let processes = fs::read_dir("/proc").expect("the kernel lists processes").flatten();
-    // Some end while they are looked at.
+    // A process may exit while the list is being read.
     let lines = processes.filter_map(|process| fs::read(process.path().join("cmdline")).ok());
     let lines = lines.map(|line| String::from_utf8_lossy(&line).into_owned());
     lines.filter(|line| line.contains(&below)).collect()

@@ -53,7 +53,7 @@ fn builds_use_the_endpoints_images_registries_and_quota() {
         ["0", "1"].map(|buildkit| Client { docker: &docker, context: context.path(), buildkit });
     let id = |image: &str| docker.ok(&["image", "inspect", "-f", "{{.Id}}", image]);
     let layers = |image: &str| docker.ok(&["image", "inspect", "-f", "{{.RootFS.Layers}}", image]);
-    // So that nothing is pulled from a public registry.
+    // Allow only the test's registry, so that nothing is pulled from a public registry.
     berth(&format!("endpoint set default --registry {}", registry.address));
 
     claim("a builder that cannot start says why");
@@ -145,7 +145,8 @@ fn builds_use_the_endpoints_images_registries_and_quota() {
     assert_ne!(build(), cached);
 }
 
-/// The step lasts until the test kills the container that it is connected to.
+/// Drains the builder's host during a build. The build step blocks until the test stops the
+/// listener container that the step is connected to.
 fn drain_during_a_build(cell: &Cell, client: &Client<'_>) {
     let docker = client.docker;
     let (listener, address) = listen(docker);
@@ -174,7 +175,8 @@ fn await_text(text: &str, read: &dyn Fn() -> String) {
     wait::until(TIMEOUT, text, || Some(read()).filter(|it| it != text).map_or(Ok(()), Err));
 }
 
-/// The step holds a connection to a container, which ends with that connection.
+/// Kills the client during a build. The build step holds a connection to a listener container, so
+/// the listener's exit shows that the step was cancelled.
 fn cancel_a_build(client: &Client<'_>) {
     let docker = client.docker;
     let (listener, address) = listen(docker);

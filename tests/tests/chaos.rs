@@ -1,8 +1,8 @@
-//! Three real schedulers are killed, paused and cut off from each other while clients read and
-//! write through all of them. What the clients were told must make sense: every acknowledged write
-//! is there, none happened twice, no read is stale.
+//! Three real schedulers are killed, paused and partitioned while clients read and write through
+//! all of them. The history must be linearizable: no acknowledged write is lost, no write is
+//! applied twice, and no read is stale.
 //!
-//! How long no write was accepted after a leader's fault is printed, and never asserted.
+//! The write outage after a leader's fault is printed, but never asserted.
 
 use std::time::Duration;
 
@@ -12,20 +12,20 @@ use berth_tests::schedulers::{READY, REPLICAS, Schedulers};
 use berth_tests::{by_length, wait};
 
 const CLIENTS: usize = 6;
-/// Writes that must be accepted while a fault lasts.
+/// Number of writes that must be accepted while a fault lasts.
 const MEANWHILE: usize = 50;
-/// How long the others may take to go on without one.
+/// Timeout for the remaining replicas to accept writes after a fault.
 const RECOVERY: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {
     Killed,
     Paused,
-    /// Sends nothing and hears nothing.
+    /// Packets are dropped in both directions.
     CutOff,
-    /// Hears the others, who do not hear it.
+    /// Outgoing packets are dropped.
     Mute,
-    /// Is heard by the others, and hears none of them.
+    /// Incoming packets are dropped.
     Deaf,
 }
 
@@ -33,7 +33,7 @@ enum Fault {
 enum Victim {
     Leader,
     Follower,
-    /// A loss of power.
+    /// All replicas at once, as in a power loss.
     All,
 }
 
@@ -51,7 +51,7 @@ const FAULTS: [(Victim, Fault); 11] = [
     (Victim::Follower, Fault::Deaf),
 ];
 
-/// How long there are faults, each once at least; the full time belongs to `cargo xtask test --long`.
+/// How long faults are injected. Each fault is injected at least once, even if that takes longer.
 fn duration() -> Duration {
     Duration::from_secs(by_length(25, 150))
 }

@@ -1,5 +1,5 @@
-//! Several services at once, as Compose brings them up: the program of old and today's plugin of the `docker`
-//! client.
+//! A multi-service Compose project, run with both the standalone `docker-compose` and the `docker
+//! compose` plugin.
 
 use std::collections::BTreeSet;
 use std::process::Command;
@@ -10,10 +10,10 @@ use berth_tests::claims::{Claims, claim};
 use berth_tests::docker::Docker;
 use berth_tests::{command_line, shell, wait};
 
-/// Where the service `door` takes orders; `DOOR` in the file.
+/// The published port of the shell in the service `door`. The Compose file reads it from `DOOR`.
 const PORT: u16 = 26480;
 
-/// A web server, a cache, a database on a volume, and one with a fixed address that asks them all.
+/// A web server, a cache, a database on a volume, and a client service with a static address.
 const SERVICES: &str = r#"
 services:
   web:
@@ -104,16 +104,16 @@ fn compose_brings_up_services_that_find_each_other() {
     }
 }
 
-/// `webs`: how many containers the service `web` has.
+/// `webs` is the expected number of containers of the service `web`.
 fn services_find_each_other(webs: usize) {
     let page = shell::ask(PORT, "wget -qO- http://web/");
     assert!(page.contains("nginx"), "{page}");
     assert_eq!(shell::ask(PORT, "echo PING | nc -w 10 cache 6379"), "+PONG");
-    // The first word of a client that wants TLS; a server says at once whether it has that.
+    // PostgreSQL's SSLRequest message, to which a server immediately replies `S` or `N`.
     let hello = r"printf '\000\000\000\010\004\322\026\057' | nc -w 10 db 5432";
     let answer = shell::ask(PORT, hello);
     assert!(["S", "N"].contains(&answer.as_str()), "{answer}");
-    // Other hosts hear of a container a moment after it runs.
+    // Other hosts learn about a container shortly after it starts.
     wait::until(Duration::from_secs(60), "the name has all its addresses", || {
         let found = shell::ask(PORT, "nslookup -type=a web");
         let count = found.lines().filter(|line| line.starts_with("Address: ")).count();
@@ -122,7 +122,7 @@ fn services_find_each_other(webs: usize) {
     });
 }
 
-/// The host name of the container that `door` has now.
+/// Asserts that the service `door` has its static address, and returns its container's host name.
 fn door_at_its_address() -> String {
     let addresses = shell::ask(PORT, "ip addr");
     assert!(addresses.contains("inet 10.77.0.9/24"), "{addresses}");
@@ -135,7 +135,7 @@ fn nothing_is_left(docker: &Docker) {
     assert_eq!(docker.ok(&["network", "ls", "-q", "--filter", "type=custom"]), "");
 }
 
-/// Has as much time as it needs: a database that is new takes long in a translated guest.
+/// Runs Compose with a long timeout, because a new database starts slowly under TCG.
 fn finish(client: &mut Command) -> String {
     client.env("DOOR", PORT.to_string()).env("COMPOSE_HTTP_TIMEOUT", "600");
     let output = client.output().expect("`cargo xtask test` sees that Compose is there");

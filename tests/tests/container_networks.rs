@@ -13,7 +13,7 @@ use berth_tests::islands::ran_as_root;
 use berth_tests::outside::Outside;
 use berth_tests::{command_line, leftovers, shell, wait};
 
-/// The building's router; here it is the outside.
+/// The external network's router. The test's external machine has this address.
 const ROUTER: &str = "10.7.0.1";
 
 #[test]
@@ -32,12 +32,13 @@ fn with_the_kernel_no_process_is_needed_for_them() {
     }
 }
 
-/// `needless`: processes without which they go on.
+/// `expendable` lists the processes that can be killed without interrupting the containers'
+/// traffic.
 fn story(name: &str, port_base: u16, driver: &str, needless: &[&str]) {
     let arguments =
         ["--hosts", "2", "--replicas", "1", "--uplink", "lan=br-lan", "--network-driver", driver];
     let mut cell = Cell::up_with(name, port_base, &[&arguments, few_starts()].concat());
-    // Of a container's own address, and leads to its shell.
+    // The published port of the shell, on the container's own address.
     let port = port_base + 80;
     let outside = Outside::make(&cell);
     outside.ip(&["addr", "add", &format!("{ROUTER}/24"), "dev", "eth0"]);
@@ -100,7 +101,7 @@ fn story(name: &str, port_base: u16, driver: &str, needless: &[&str]) {
     leftovers::await_none(&cell);
 }
 
-/// Starts a container with a shell behind `port`.
+/// Starts a container with a shell published at `port`.
 fn run(docker: &Docker, name: &str, host: &str, network: &str, port: u16) {
     let (label, publish) = (format!("host={host}"), format!("{port}:{}", shell::PORT));
     let run = ["run", "-d", "--name", name, "--hostname", name, "-l", &label, "-m", "64m"];
@@ -108,7 +109,8 @@ fn run(docker: &Docker, name: &str, host: &str, network: &str, port: u16) {
     docker.ok(&[&run[..], &place, &shell::COMMAND].concat());
 }
 
-/// One that a server gave is known a moment after the container's start.
+/// Waits for the container's address. A DHCP address is known only shortly after the container
+/// starts.
 fn address(docker: &Docker, name: &str) -> Ipv4Addr {
     let format = "{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}";
     wait::until(Duration::from_secs(30), "it has an address", || {

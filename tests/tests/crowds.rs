@@ -1,5 +1,5 @@
-//! Many containers at once and one after the other: none fails, no exit is lost, and nothing of them is
-//! left. With `BERTH_LONG=1` they are as many as a busy day has.
+//! Runs many containers, concurrently and sequentially. No container may fail, no exit code may be
+//! lost, and nothing may leak. `BERTH_LONG=1` raises the counts to those of a busy day.
 
 use std::process::{Child, Command};
 use std::time::Duration;
@@ -61,8 +61,8 @@ fn a_crowd_comes_and_goes() {
         let left = cell.hypervisors();
         if left.is_empty() { Ok(()) } else { Err(format!("{left:?}")) }
     });
-    // Spare machines have a few files each, some 50 together, and more are kept for a minute after they were
-    // last wanted; a file that every container left would be more.
+    // Allow some slack: spare VMs hold about 50 descriptors in total, and extra spares are kept for
+    // a minute after a burst. A leak of one descriptor per container would exceed the slack.
     let few = (at_once + in_a_row + created) * 3 / 4;
     wait::until(Duration::from_secs(120), "its files are closed", || {
         let now = open_files(&cell);
@@ -70,7 +70,7 @@ fn a_crowd_comes_and_goes() {
     });
 }
 
-/// One that says its number and ends with a code of its own.
+/// A `docker run` command whose output and exit code are derived from `number`.
 fn run(docker: &Docker, number: usize) -> Command {
     let script = format!("echo {number}; exit {}", number % 100);
     docker.command(&["run", "--rm", "-m", "64m", "busybox", "sh", "-c", &script])
@@ -101,7 +101,7 @@ fn run_at_once(docker: &Docker, other: &Docker, count: usize) {
     );
 }
 
-/// Runs so many commands, twenty at a time.
+/// Runs `count` commands, twenty at a time.
 fn in_parallel(count: usize, command: impl Fn(usize) -> Command) -> Vec<Outcome> {
     let mut outcomes = Vec::new();
     let numbers: Vec<usize> = (0..count).collect();
@@ -112,7 +112,7 @@ fn in_parallel(count: usize, command: impl Fn(usize) -> Command) -> Vec<Outcome>
     outcomes
 }
 
-/// How many files the cell's own processes hold open.
+/// The total number of open file descriptors of the cell's processes.
 fn open_files(cell: &Cell) -> usize {
     let pids = ["scheduler", "node", "keeper", "switch"]
         .into_iter()

@@ -1,5 +1,5 @@
-//! A database on a volume, whose container loses its power while it works (time and again with `--long`), and is
-//! then made anew on another host: whatever commit its clients were told of is there.
+//! PostgreSQL on a volume must keep every acknowledged commit. Its container VM suffers a power cut
+//! under load (many with `--long`), and is then recreated on another host.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -13,23 +13,23 @@ use berth_tests::database::{self, ask, run_database};
 use berth_tests::docker::{Docker, finish};
 use berth_tests::{by_length, command_line, wait};
 
-/// Commits one number after the other, and says each once it was told of that. `psql` alone would keep some to
-/// itself.
+/// Commits consecutive numbers and prints each once it is acknowledged. `stdbuf` keeps `psql` from
+/// buffering the output.
 const COUNT: &str = "yes 'insert into told default values returning n;' | stdbuf -oL psql -qAt";
 
-/// How often the power is cut; with `BERTH_LONG=1` as often as it must be to mean something.
+/// Number of power cuts. `BERTH_LONG=1` uses enough to give real confidence.
 fn cuts() -> usize {
     by_length(1, 50)
 }
 
-/// Has the database work until some commits were told, then calls `end`, which is to end its container; answers
-/// all that were told.
+/// Loads the database until some commits are acknowledged, then calls `end`, which must stop the
+/// container. Returns all acknowledged numbers.
 fn work_until(cell: &Cell, docker: &Docker, end: impl FnOnce()) -> BTreeSet<u64> {
     let path = cell.state.path().join("told");
     let file = File::create(&path).expect("a file in the state directory");
     let told = || -> BTreeSet<u64> {
         let text = std::fs::read_to_string(&path).expect("what the client said");
-        // Behind the last line break there may be a part of a number.
+        // Ignore a partial number after the last newline.
         let whole = text.rsplit_once('\n').map_or("", |(whole, _)| whole);
         whole.lines().map(|number| number.parse().expect("a number")).collect()
     };
@@ -44,7 +44,7 @@ fn work_until(cell: &Cell, docker: &Docker, end: impl FnOnce()) -> BTreeSet<u64>
         if count > 20 { Ok(()) } else { Err(format!("{count} commits")) }
     });
     end();
-    // What was on its way is told, too.
+    // Wait for the client, so that output in flight is included.
     finish(client, "docker exec");
     told()
 }
@@ -63,7 +63,7 @@ fn no_commit_that_was_told_is_lost() {
     let cell = Cell::up_with("dc", 26100, &["--hosts", "2", "--replicas", "1"]);
     let docker = cell.docker(1);
     docker.ok(&["load", "-i", Cell::image_archive("postgres").to_str().expect("a text path")]);
-    // Its log may take a gigabyte.
+    // PostgreSQL's write-ahead log can grow to a gigabyte.
     docker.ok(&["volume", "create", "-o", "Capacity=4GB", "tables"]);
     run_database(&docker, "db", "tables");
     database::make_tables(&docker, "db");

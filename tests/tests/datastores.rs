@@ -1,5 +1,6 @@
-//! A datastore that is gone, and one that became read-only: it is said so, new containers go elsewhere, and all is
-//! as before once it is back. One that is gone for good is forgotten.
+//! Tests of a missing datastore and a read-only datastore. The fault raises an alarm, new
+//! containers are placed elsewhere, and everything returns to normal once the datastore is back. A
+//! permanently lost datastore can be forgotten.
 
 use std::path::Path;
 use std::time::Duration;
@@ -13,7 +14,7 @@ use serde_json::Value;
 const SHARED: &str = "shared";
 const FORGET: [&str; 3] = ["datastore", "forget", SHARED];
 
-/// Has the shared datastore lie there, or nowhere.
+/// Points the shared datastore's path at `at`, or removes the path if `at` is `None`.
 fn put(state: &Path, at: Option<&Path>) {
     let (path, next) = (state.join("datastores").join(SHARED), state.join("next"));
     match at {
@@ -33,7 +34,7 @@ fn await_alarm(cell: &Cell, wanted: Option<&str>) {
     });
 }
 
-/// Runs a container, and says on which datastore it lies.
+/// Runs a container and returns the name of its datastore.
 fn run(cell: &Cell, name: &str) -> Value {
     cell.docker(1).ok(&["run", "-d", "--name", name, "busybox", "forever"]);
     command_line::json(cell, 1, &["get", "container-vm", name])["datastore"].clone()
@@ -42,7 +43,8 @@ fn run(cell: &Cell, name: &str) -> Value {
 #[test]
 fn a_datastore_in_trouble_is_alarmed_and_placed_around_until_it_is_back_or_forgotten() {
     let _claims = Claims::begin();
-    // Before the cell, so that both are there after it. Large, so that it raises no alarm of its own.
+    // Create both mounts before the cell, so that they are dropped after it. The tmpfs is large, so
+    // that it raises no space alarm.
     let files = Tmpfs::mount(64 << 10);
     let read_only = ReadOnly::view(files.path());
     let small = ["--hosts", "2", "--replicas", "1", "--hypervisor", "simulated"];

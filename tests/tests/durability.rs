@@ -1,8 +1,9 @@
-//! A write that returned survives the end of its VM: each kind of storage, each way to write, and
-//! each way to end. See docs/durability.md.
+//! Tests that a completed write survives the end of its VM, for each kind of storage, each write
+//! method and each way to stop. See docs/durability.md.
 //!
-//! One container mounts all kinds of storage. Each run reports which files of the last run are
-//! intact, writes its own without a sync, and is ended at once, before the guest's writeback.
+//! One container mounts all kinds of storage. Each run reports which files of the previous run are
+//! intact, writes its own files without a sync, and is stopped immediately, before the guest's
+//! writeback.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -21,7 +22,7 @@ const DELTA_DISK: &str = "/delta";
 const NFS_VOLUME: &str = "/nfs";
 const STORAGE: [&str; 5] = ["/disk", "/shared", "/live", NFS_VOLUME, DELTA_DISK];
 const WAYS: [&str; 5] = ["closed", "open", "renamed", "mapped", "unmapped"];
-/// A file holds the ID of its run this many times, which is more than one page.
+/// Each file holds the ID of its run this many times, so that it is larger than one page.
 const REPEATS: usize = 200;
 
 const WRITER: &str = r#"
@@ -74,12 +75,12 @@ enum Effect {
     /// The process gets its stop signal, and time to write once more.
     Stops,
     Kills,
-    /// The delta disk ends with the container.
+    /// The container is removed, together with its delta disk.
     Removes,
 }
 use Effect::{Kills, Removes, Stops};
 
-/// Commands are separated by `;`. `{host}` is the writer's host.
+/// The ways to stop the writer. Commands are separated by `;`, and `{host}` is the writer's host.
 const ENDINGS: [(&str, Effect); 14] = [
     ("docker kill --signal USR1 writer; docker wait writer", Kills),
     ("docker stop writer", Stops),
@@ -96,7 +97,7 @@ const ENDINGS: [(&str, Effect); 14] = [
     ("kill scheduler; down", Kills),
     ("kill scheduler; kill node; down", Kills),
 ];
-/// The file servers' hosts too.
+/// Reboots every host, including the file servers' hosts.
 const REBOOT_ALL: &str = "berth host reboot h1 --policy freeze --no-wait; \
                           berth host reboot h2 --policy freeze; berth host reboot h1 --policy freeze; \
                           berth host undrain h1; berth host undrain h2";
@@ -120,7 +121,8 @@ fn unsynced_writes_survive_every_ending_on_every_kind_of_storage() {
     for (ending, effect) in ENDINGS {
         claim(ending);
         if ending.starts_with("kill") && !is_checked {
-            // Without a scheduler, a run ends without an exit status, and that gets the event.
+            // Check now that no `writes-may-be-lost` event was raised. Without a scheduler, a run
+            // ends without an exit status, which does raise the event.
             let events = command_line::ok(&site.cell, 1, &["events"]);
             assert!(
                 events.contains("writer") && !events.contains("writes-may-be-lost"),
@@ -194,7 +196,8 @@ impl Site {
         }
     }
 
-    /// Starts the cell if it is down. Its network is new then, so the NFS server has to be.
+    /// Starts the cell if it is down. That recreates its network, so the NFS server must be
+    /// restarted too.
     fn recover(&mut self) {
         if berth_tests::cell::fetch(&format!("{}/readyz", self.cell.api(1))).is_err() {
             self.nfs = None;
@@ -220,7 +223,8 @@ impl Site {
         intact.collect()
     }
 
-    /// Waits for the run after `last` to write. Returns its ID, and the intact files that it found.
+    /// Starts the writer and waits until the run after `last` has written. Returns that run's ID,
+    /// and the intact files that it found.
     fn start(&self, last: &str) -> (String, Vec<String>) {
         let docker = self.cell.docker(1);
         if docker.ok(&["ps", "--all", "--quiet"]).is_empty() {

@@ -1,8 +1,9 @@
-//! Pushed files obey their laws (docs/files.md) over random sequences of local edits, container
-//! writes, pushes, pulls and removals, with cut connections and a full volume.
+//! A model-based test of the guarantees for pushed files (docs/files.md). It runs random sequences
+//! of local edits, container writes, pushes, pulls and removals, with cut connections and a full
+//! volume.
 //!
-//! A model predicts both sides after each step. A file is one unique line, repeated, so a mix of two
-//! versions shows.
+//! The model predicts both sides after each step. Each file is one unique line, repeated, so a mix
+//! of two versions is detectable.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -29,11 +30,11 @@ const PROJECT: &str = "services:
     working_dir: /data
     volumes: [./data:/data, ./filler:/filler]
 ";
-/// Prints each file with its runs of equal lines.
+/// Prints each file's name and its runs of equal lines.
 const LIST: &str =
     "for name in a b c d/e d/f; do [ ! -e $name ] || echo $name $(uniq -c $name); done";
 
-/// By name, the number of lines and the line.
+/// Maps each file name to its line count and its repeated line.
 type Files = BTreeMap<&'static str, (usize, String)>;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -87,7 +88,7 @@ struct Model {
 }
 
 impl Model {
-    /// Returns whether the transfer meets a conflict.
+    /// Applies a transfer to the model, and returns whether there was a conflict.
     fn transfer(&mut self, transfer: Transfer) -> bool {
         let mut conflict = false;
         for name in NAMES {
@@ -249,7 +250,8 @@ impl Walk {
         self.run(transfer);
     }
 
-    /// It has the versions of the last push or pull, with other modes.
+    /// Pushes from a second checkout that has the contents of the last push or pull, but different
+    /// file modes. The push must change nothing.
     fn push_from_another_checkout(&self) {
         let describe = || self.berth("files ls data -o json").expect_success("files ls");
         let (before, data, aside) = (describe(), self.path("data"), self.path("aside"));
@@ -297,7 +299,8 @@ impl Walk {
         (self.model.remote, self.model.base) = (self.model.local.clone(), self.model.local.clone());
     }
 
-    /// Waits until each file is as in one of the models. A container's attribute cache delays a push.
+    /// Waits until each file matches one of the two models. The container's attribute cache can
+    /// delay the effect of a push.
     fn await_either(&self, old: &Model, new: &Model) {
         let check = |side: &str, listed: String, versions: [&Files; 2]| {
             let is_expected = |name: &&str| {

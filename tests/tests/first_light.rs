@@ -1,5 +1,5 @@
-//! The whole trip with real images and real guests: what the stock Docker client sees on a cell
-//! of three schedulers and three hosts.
+//! A smoke test with real images and real guests: the stock Docker client against a cell of three
+//! schedulers and three hosts.
 
 use std::collections::BTreeSet;
 use std::process::Stdio;
@@ -14,7 +14,8 @@ use serde_json::Value;
 #[test]
 fn docker_runs_containers_as_virtual_machines_on_three_hosts() {
     let _claims = Claims::begin();
-    // As a user's cell is; the other tests save time on both.
+    // Use a user's defaults for the accelerator and the spares. Other tests override both to save
+    // time.
     let cell = Cell::up_with("fl", 17100, &["--accelerator", "probe", "--spares", "8"]);
     let docker = cell.docker(1);
 
@@ -105,8 +106,8 @@ fn options_of_run_are_honoured(docker: &Docker) {
 
 fn a_terminal_has_a_size_and_follows_it(docker: &Docker) {
     claim("docker run -it has the terminal's size and is told of a new one");
-    // `script` gives the client a terminal; the inner `stty` of that terminal sets its size first,
-    // and again once the container has asked for it.
+    // `script` gives the client a terminal. `stty` sets its size at the start, and again after the
+    // container has read the first size.
     let run = "stty rows 33 cols 101; docker run --rm -it --name tty busybox sh -c \
                'until [ \"$(stty size)\" = \"33 101\" ]; do :; done; echo first; \
                 until [ \"$(stty size)\" = \"44 120\" ]; do :; done; echo second'";
@@ -155,7 +156,7 @@ fn services_answer_inside(docker: &Docker) {
     let script = "nginx; exec 3<>/dev/tcp/127.0.0.1/80; \
                   printf 'GET / HTTP/1.0\\r\\n\\r\\n' >&3; head -1 <&3";
     let out = docker.ok(&["run", "--rm", "nginx", "bash", "-c", script]);
-    // Its access log is on the same output.
+    // The output also contains nginx's access log.
     assert!(out.lines().any(|line| line.trim() == "HTTP/1.1 200 OK"), "{out}");
 }
 
@@ -193,7 +194,8 @@ fn a_detached_container_lives_its_life(docker: &Docker) {
     docker.ok(&["stop", "life"]);
     assert_eq!(finish(follower, "docker logs -f").stdout, "up\nbye\n");
     let outcome = finish(attached, "docker attach");
-    // It came before the first line or after it; it gets all from then on, and the exit code.
+    // The client may have attached before or after the first line. It must get all later output and
+    // the exit code.
     assert!(["bye\n", "up\nbye\n"].contains(&outcome.stdout.as_str()), "{outcome:?}");
     assert_eq!(outcome.code, Some(3), "{outcome:?}");
     assert_eq!(docker.ok(&["inspect", "-f", "{{.State.ExitCode}}", "life"]), "3");

@@ -1,5 +1,5 @@
-//! A datastore and a delta disk that are full: each says so, nothing half made stays, and who was
-//! running goes on once there is room.
+//! Tests of a full datastore and a full delta disk. Each gives a clear error and leaves no partial
+//! files, and running containers resume once there is space.
 
 use std::time::Duration;
 
@@ -11,13 +11,14 @@ use berth_tests::tmpfs::{Tmpfs, put_datastores_on};
 use berth_tests::{leftovers, wait};
 use serde_json::Value;
 
-/// Far beyond this machine's memory, and never filled: room for what placement reckons with.
+/// The nominal size of the tmpfs, large enough for placement's space accounting. It is never
+/// filled, so it may exceed the test machine's memory.
 const ROOMY_MIB: u64 = 64 << 10;
 
 #[test]
 fn a_full_disk_says_so_halts_nobody_for_good_and_leaves_nothing() {
     let _claims = Claims::begin();
-    // Before the cell, so that it is unmounted after it.
+    // Mount before creating the cell, so that the tmpfs is dropped after the cell.
     let disk = Tmpfs::mount(ROOMY_MIB);
     let cell =
         Cell::up_prepared_with("fd", 17600, few_starts(), |state| put_datastores_on(&disk, state));
@@ -86,7 +87,7 @@ fn a_full_disk_says_so_halts_nobody_for_good_and_leaves_nothing() {
     leftovers::await_none(&cell);
 }
 
-/// Runs `then` once it gets SIGUSR1; ready for that when this returns.
+/// Starts a container that runs `then` on SIGUSR1. Returns once the signal handler is installed.
 fn start_on_signal(docker: &Docker, name: &str, then: &str) {
     let script = format!(
         "go=; trap go=1 USR1; echo ready; while [ -z \"$go\" ]; do sleep 0.1; done; {then}"

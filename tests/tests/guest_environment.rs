@@ -1,4 +1,5 @@
-//! The inside of a container is what images expect of Docker Engine, and it comes back after a quick reboot.
+//! Tests that the environment inside a container matches Docker Engine's, and that a container
+//! restarts after a quick host reboot.
 
 use std::time::Duration;
 
@@ -60,7 +61,8 @@ fn dns_answers_at_docker_s_address(docker: &Docker) {
          nslookup -type=a app. 127.0.0.11",
     );
     assert!(said.contains(&format!("Address: {address}")), "{said}");
-    // A query for the address of `app`; the answer ends in it. The writer stays until that has come.
+    // A DNS query for the address of `app`, which is the last four bytes of the response. The
+    // writer keeps the pipe open until the response arrives.
     let query = r"\0\25id\1\0\0\1\0\0\0\0\0\0\3app\0\0\1\0\1";
     let script = format!(
         "(printf '{query}'; until [ -s /tmp/answer ]; do :; done) | nc 127.0.0.11 53 >/tmp/answer
@@ -113,7 +115,7 @@ fn it_survives_a_quick_reboot(cell: &Cell, docker: &Docker) {
     );
     let state = || docker.ok(&["inspect", "-f", "{{.State.Status}} {{.State.StartedAt}}", "box"]);
     let before = state();
-    // The node goes last, so that `berth up` starts no new one that finds the guest alive.
+    // Kill the node last, so that `berth up` cannot start a new node that finds the guest alive.
     let host = &Host::all(cell)[0];
     host.signal(cell, Signal::STOP);
     cell.kill_hypervisors();

@@ -1,5 +1,5 @@
-//! kill -9 of what runs a cell: nothing acknowledged is lost, nothing happens twice, container VMs
-//! go on.
+//! Kills a cell's processes with SIGKILL. No acknowledged request may be lost or applied twice, and
+//! container VMs must keep running.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use std::time::Duration;
 use berth_tests::cell::{Cell, few_starts};
 use berth_tests::{by_length, wait};
 
-/// Rounds of killing the leader; the full count belongs to `cargo xtask test --long`.
+/// Number of times that the leader is killed.
 fn rounds() -> usize {
     by_length(3, 20)
 }
@@ -43,7 +43,7 @@ fn a_killed_leader_costs_no_acknowledged_container_and_doubles_none() {
         });
         cell.kill_scheduler(leader);
         let killed = wait::now();
-        // The client of a replica that lives may be told to try again, never a false yes.
+        // A surviving replica may return a retryable error, but must never report a false success.
         wait::until(Duration::from_secs(30), "a write is accepted again", || {
             names += 1;
             let name = format!("n{names}");
@@ -131,7 +131,7 @@ fn container_vms_outlive_every_process_of_ours() {
     }
 }
 
-/// A figure for people; timings are printed, never asserted.
+/// Prints a measurement. Timings are never asserted.
 fn println_report(text: &str) {
     eprintln!("{text}");
 }

@@ -1,7 +1,7 @@
 //! End-to-end tests with real processes and guests, and checks of the source tree.
 //!
-//! All tests are in one binary, because each additional binary would link berth again and take 160
-//! MB.
+//! All tests are in one binary, because each additional binary would link berth again and take
+//! another 160 MB.
 
 mod access;
 mod availability;

@@ -1,5 +1,5 @@
-//! Links in the Markdown files, and references to them from the code. The crate `berth` checks the
-//! commands in them.
+//! Checks the links in the Markdown files, and the code's references to those files. The crate
+//! `berth` checks the commands that the files contain.
 
 use std::collections::BTreeSet;
 use std::fs;

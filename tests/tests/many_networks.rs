@@ -1,5 +1,5 @@
-//! A thousand networks, and containers that are on as many as they can be: all of them work, and nothing of them
-//! stays behind.
+//! Tests a thousand networks, with containers attached to the maximum number of networks. All
+//! attachments must work, and removal must leave no kernel state.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -13,11 +13,11 @@ use berth_tests::islands::ran_as_root;
 use berth_tests::{by_length, command_line, leftovers, shell, wait};
 
 const NETWORKS: usize = 1000;
-/// Clients that run at once.
+/// Number of concurrent clients.
 const AT_ONCE: usize = 20;
-/// Most of one container.
+/// Maximum number of networks per container.
 const JOINED: usize = 16;
-/// Interfaces that a host of a cell has without any network.
+/// The interfaces that a host has before any network exists.
 const OWN: [&str; 2] = ["eth0", "lo"];
 
 #[test]
@@ -80,7 +80,7 @@ fn story(name: &str, port_base: u16, driver: &str) {
     leftovers::await_none(&cell);
     docker.ok(&["network", "prune", "-f"]);
     assert_eq!(custom(&docker), 0);
-    // Who spoke by UDP is remembered for a minute.
+    // The filter keeps UDP flow entries for a minute.
     wait::until(Duration::from_secs(120), "the hosts' kernels have nothing of them", || {
         let left = traces(&cell);
         if left.is_empty() { Ok(()) } else { Err(format!("{left:?}")) }
@@ -88,8 +88,8 @@ fn story(name: &str, port_base: u16, driver: &str) {
     leftovers::await_none(&cell);
 }
 
-/// Asks what `docker network create` asks, for one after the other: a process for each would cost more than
-/// the cell's work.
+/// Returns one curl command that creates the networks sequentially. A `docker network create`
+/// process per network would cost more than the cell's own work.
 fn create(docker: &Docker, names: &[String]) -> Command {
     let url = format!("{}/networks/create", docker.host.replace("tcp:", "http:"));
     let mut curl = Command::new("curl");
@@ -101,13 +101,13 @@ fn create(docker: &Docker, names: &[String]) -> Command {
     curl
 }
 
-/// How many networks clients have made.
+/// The number of user-defined networks.
 fn custom(docker: &Docker) -> usize {
     docker.ok(&["network", "ls", "-q", "--filter", "type=custom"]).lines().count()
 }
 
-/// What the hosts' kernels have of networks and of machines on them: interfaces, and elements of the
-/// filter's sets.
+/// Lists the per-network and per-VM state in the hosts' kernels: interfaces, and elements of the
+/// nftables sets.
 fn traces(cell: &Cell) -> Vec<String> {
     let description = cell.description();
     let mut found = Vec::new();
@@ -130,8 +130,8 @@ fn traces(cell: &Cell) -> Vec<String> {
     found
 }
 
-/// Taps of spare machines: each has one before it is on any network, and they stay for minutes after
-/// the last start.
+/// The taps of spare VMs. Each spare has a tap before it joins any network, and spares stay for
+/// minutes after the last start.
 fn spare_taps(run: &Path) -> BTreeSet<String> {
     let spares = std::fs::read_dir(run.join("spares")).into_iter().flatten().flatten();
     let words = spares.filter_map(|it| std::fs::read_to_string(it.path().join("cable")).ok());

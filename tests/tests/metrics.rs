@@ -1,5 +1,5 @@
-//! Monitoring: a real Prometheus discovers a cell, answers the dashboards' queries, and raises an alert
-//! for a killed host.
+//! Monitoring: a real Prometheus discovers a cell, evaluates the dashboards' queries, and raises an
+//! alert for a killed host.
 
 use std::collections::BTreeSet;
 use std::io::Write as _;
@@ -196,7 +196,8 @@ fn the_dashboards_are_well_formed_and_use_only_their_own_variables() {
         for expression in expressions(&dashboard) {
             let mut uses = expression.split('$').skip(1);
             assert!(uses.all(|it| known.iter().any(|name| it.starts_with(name))), "{expression}");
-            // Without such a label, a query would read a series of every container VM in the cell.
+            // A query of per-VM metrics must filter by one of these variables, or it would read a
+            // series for every container VM in the cell.
             let is_narrow =
                 ["$cluster", "$host", "$endpoint"].iter().any(|it| expression.contains(it));
             let reads_vms =
@@ -206,7 +207,7 @@ fn the_dashboards_are_well_formed_and_use_only_their_own_variables() {
     }
 }
 
-/// Must succeed without a warning.
+/// Runs promtool and asserts that it succeeds without warnings.
 fn promtool(arguments: &[&str], input: &str) {
     let mut child = Command::new(from_environment("PROMTOOL"))
         .args(arguments)

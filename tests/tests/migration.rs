@@ -31,15 +31,15 @@ fn rounds(long: usize) -> usize {
 
 struct Story {
     cell: Cell,
-    /// The replica that Docker clients speak to, which is never killed; and the one that led at first.
+    /// The replica that Docker clients use, which is never killed, and the initial leader.
     replicas: (u16, u16),
     docker: Docker,
     hosts: Vec<Host>,
-    /// One at each host's published port.
+    /// One Redis client for each host's published port.
     clients: Vec<Counter>,
     attached: Reader,
     echo: Echo,
-    /// Lines that went into the container.
+    /// The lines written to the container's standard input.
     said: Vec<String>,
 }
 
@@ -116,7 +116,7 @@ fn one_that_is_idle_goes_back_and_forth(cell: &Cell, hosts: &[Host]) {
     claim("one of 256 MiB that is idle goes back and forth");
     let docker = cell.docker(1);
     docker.ok(&["run", "-d", "--name", "idle", "-m", "128m", "redis", "sleep", "infinity"]);
-    // A second network is a VLAN in the guest.
+    // A second network appears as a VLAN in the guest.
     docker.ok(&["network", "create", "--subnet", "10.78.0.0/24", "second"]);
     docker.ok(&["network", "connect", "second", "idle"]);
     back_and_forth(cell, hosts, ("idle", rounds(21)), || await_hypervisors(cell, 1));
@@ -125,7 +125,7 @@ fn one_that_is_idle_goes_back_and_forth(cell: &Cell, hosts: &[Host]) {
     docker.ok(&["network", "rm", "second"]);
 }
 
-/// Prints the downtimes.
+/// Migrates a container back and forth `rounds` times, and prints the downtimes.
 fn back_and_forth(
     cell: &Cell,
     hosts: &[Host],
@@ -212,7 +212,8 @@ impl Story {
         self.goes_on();
     }
 
-    /// Until the target has a machine for it; answers the migration.
+    /// Starts a bandwidth-limited migration and waits until the target's hypervisor exists. Returns
+    /// the migration.
     fn begin_slowly(&self, bandwidth: &str) -> Value {
         self.ask(&["ha", "set", "default", "--migration-bandwidth", bandwidth]);
         let begun = self.ask(&["migrate", "db", "--no-wait"])[0].clone();
@@ -266,7 +267,7 @@ impl Story {
     }
 }
 
-/// It takes input, serves every client, and has one machine.
+/// Asserts that the container accepts input, serves every client, and has exactly one hypervisor.
 fn check_that_it_goes_on(
     cell: &Cell,
     clients: &[Counter],

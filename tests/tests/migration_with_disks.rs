@@ -1,5 +1,6 @@
-//! A container whose disks and image no other host reaches goes to another and back while it writes: all that it
-//! wrote and said is there, its execs lose nothing, and nothing is left behind, also where the migration fails.
+//! Live migration with storage. A container whose disks and image are on a local datastore moves to
+//! another host and back while it writes. Its data, output and execs must lose nothing, and no
+//! files may be left behind, even if a migration fails.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -20,17 +21,20 @@ use crate::migration::clients::{self, Download, Echo, Terminal};
 
 const PORT_BASE: u16 = 27900;
 const LIMIT: Duration = Duration::from_secs(90);
-/// Never filled: room for what placement reckons with.
+/// The nominal size of each tmpfs, large enough for placement's space accounting. It is never
+/// filled.
 const ROOMY_MIB: u64 = 64 << 10;
 const HOSTS: [&str; 2] = ["h1", "h2"];
 
-/// Counts into its delta, its volume and its output, after it has filled a file in each disk.
+/// Writes a large file to each disk, then writes a counter to the delta disk, the volume and
+/// standard output.
 const SCRIPT: &str = "going=true; trap going=false TERM; \
     dd if=/dev/urandom of=/tmp/piece bs=1M count=1 2>/dev/null; \
     for d in / /data; do for i in 1 2 3 4 5 6 7 8; do cat /tmp/piece; done > $d/large; done; sync; \
     i=0; while $going; do echo $i >> /count; echo $i >> /data/count; sync; echo $i; i=$((i+1)); \
     sleep 0.05; done";
-/// Reads all of that from the disks, for a new machine has nothing in its cache.
+/// Verifies the files that `SCRIPT` wrote. It runs in a new VM with an empty page cache, so it
+/// reads from the disks.
 const CHECK: &str = "for d in / /data; do for i in 1 2 3 4 5 6 7 8; do cat /tmp/piece; done \
     | cmp - $d/large || exit 1; done; cmp /count /data/count && cat /count";
 
@@ -41,7 +45,7 @@ struct Story {
 #[test]
 fn a_container_vm_takes_its_disks_along_and_leaves_nothing_behind() {
     let _claims = Claims::begin();
-    // Before the cell, so that they are unmounted after it.
+    // Mount before creating the cell, so that the file systems are dropped after the cell.
     let disks = HOSTS.map(|_| Tmpfs::mount(ROOMY_MIB));
     let arguments = [&["--replicas", "1", "--hosts", "2"], few_starts()].concat();
     let cell = Cell::up_prepared_with("md", PORT_BASE, &arguments, |state| {
@@ -120,7 +124,8 @@ fn a_container_vm_takes_its_disks_along_and_leaves_nothing_behind() {
 }
 
 impl Story {
-    /// With no datastore that both hosts reach. Answers the position of the other host.
+    /// Disables the shared datastore and starts the container on the host that has the image.
+    /// Returns the index of the other host.
     fn start_where_the_image_is(&self) -> usize {
         let shared = self.cell.datastore("shared");
         fs::rename(&shared, shared.with_extension("away")).expect("a datastore is a folder");
@@ -166,7 +171,7 @@ impl Story {
         assert_eq!(self.cell.hypervisors(), own);
     }
 
-    /// Once the counter has ended.
+    /// Must be called after the counter container has stopped.
     fn a_volume_goes_along_alone(&self, home: &str, other: &str, counted: &str) {
         claim("a volume goes along though the delta is shared");
         let (docker, shared) = (self.cell.docker(1), self.cell.datastore("shared"));
@@ -197,7 +202,7 @@ impl Story {
         assert_eq!(docker.ok(&["exec", "next", "cat", "/data/count"]), counted.trim());
     }
 
-    /// Until its disks are being copied; answers its number.
+    /// Starts a migration and waits until disks are being copied. Returns the migration's number.
     fn begin_slowly(&self, to: &str) -> u64 {
         let begun: Value = wait::until(LIMIT, "an earlier copy is known to be gone", || {
             let migrate = ["migrate", "counter", "--to", to, "--no-wait", "-o", "json"];
@@ -223,7 +228,8 @@ impl Story {
         })
     }
 
-    /// It counts on, with one machine, and the other host has nothing of it.
+    /// Asserts that the container keeps counting on `host` with exactly one hypervisor, and that
+    /// the other host has none of its files.
     fn goes_on_at(&self, host: &str) {
         assert_eq!(host_of(&self.cell, "counter"), host);
         let said = || self.cell.docker(1).run(&["logs", "counter"]).stdout.len();

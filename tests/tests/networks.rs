@@ -1,5 +1,5 @@
-//! Networks as containers have them on three hosts: who reaches whom, by connections that are made and data
-//! that is compared, also while switches, links, nodes and schedulers fail. The same story for each network driver.
+//! Tests container networking on three hosts with real connections and data, including while
+//! switches, links, nodes and schedulers fail. The scenario runs once for each network driver.
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, UdpSocket};
@@ -13,7 +13,7 @@ use berth_tests::islands::{ip, ran_as_root};
 use berth_tests::outside::{Outside, doors_that_answer, own_doors};
 use berth_tests::{by_length, command_line, leftovers, shell, wait};
 
-/// Each guest with its network and its host.
+/// The name, network and host of each guest.
 const GUESTS: [(&str, &str, &str); 6] = [
     ("one", "front", "h1"),
     ("near", "front", "h1"),
@@ -24,11 +24,12 @@ const GUESTS: [(&str, &str, &str); 6] = [
 ];
 const INTERNAL: &str = "vault";
 
-/// Where clouds have their metadata services, and one address that is nothing special.
+/// Addresses of cloud metadata services. `ELSEWHERE` is an ordinary external address, for
+/// comparison.
 const METADATA: [&str; 4] = ["169.254.169.254", "168.63.129.16", "100.100.100.200", "192.0.0.192"];
 const ELSEWHERE: &str = "203.0.113.9";
 
-/// Seconds that a guest waits for a connection; and where it is asked again if that was too short.
+/// Connection timeouts in seconds. The short timeout is for checks that are retried.
 const PATIENT: u32 = 10;
 const BRIEF: u32 = 2;
 
@@ -37,21 +38,23 @@ const BRIEF: u32 = 2;
 const UDP_PORT: u16 = 40_000;
 const FETCH: &str = "until tftp -g -r any -l /heard 127.0.0.1 9; do sleep 1; done";
 
-/// Sends blocks until it is told to end, and leaves behind how many there were.
+/// Sends blocks until the file `/stop` exists, then writes the block count to `/count`.
 const SEND: &str =
     "n=0; while [ ! -e /stop ]; do cat /block; n=$((n+1)); sleep 0.1; done; echo $n > /count";
 
-/// Asks all of its arguments at once for their names, and says what they answer.
+/// A script that concurrently asks each of its arguments for its host name, and prints the
+/// responses.
 fn ask_all(seconds: u32) -> String {
     format!("for who; do echo hostname | nc -w {seconds} $who 7 2>/dev/null & done; wait")
 }
 
-/// What each part of the story needs.
+/// The state shared by all steps of the scenario.
 struct Story {
     outside: Outside,
     cell: Cell,
     docker: Docker,
-    /// Published port of `one`, with that of `near` behind it; and of a guest that moves, by TCP and by UDP.
+    /// The published port of `one`; `near` gets the next port. `moving` is the TCP and UDP port of
+    /// the guest that changes hosts.
     port: u16,
     moving: u16,
 }
@@ -80,7 +83,8 @@ fn hosts_with_different_drivers_share_networks() {
     }
 }
 
-/// `drivers` are dealt to the hosts; without any they have the default of a root host, `kernel`.
+/// `drivers` are assigned to the hosts in turn. If it is empty, hosts use `kernel`, the default for
+/// root.
 fn story(name: &str, port_base: u16, drivers: &[&str]) {
     let mut arguments: Vec<&str> =
         drivers.iter().flat_map(|driver| ["--network-driver", *driver]).collect();
@@ -131,7 +135,7 @@ fn story(name: &str, port_base: u16, drivers: &[&str]) {
 }
 
 impl Story {
-    /// Starts a guest that does what it is told, and waits until it listens.
+    /// Starts a guest that serves a shell, and waits until it listens.
     fn run(&self, name: &str, options: &[&str], host: Option<&str>) {
         let select = format!("who={name}");
         let pin = format!("pin-{name}");
@@ -202,7 +206,8 @@ impl Story {
         }
     }
 
-    /// Each guest asks all of `whom`, and the outside. Says who missed an answer; one too many fails at once.
+    /// Makes each guest connect to all `peers` and to the external machine. Returns an error for a
+    /// missing response, and panics on an unexpected response.
     fn ask_each_other(&self, whom: &[String], seconds: u32) -> Result<(), String> {
         let (script, beyond) = (ask_all(seconds), self.outside.address.to_string());
         let whom: Vec<&str> = whom.iter().map(String::as_str).chain([&*beyond]).collect();
@@ -243,20 +248,21 @@ impl Story {
         claim("of a range of ports the first that is free is taken, and with -P any");
         assert_eq!(self.published("near"), self.port + 1);
         assert_eq!(shell::ask(self.port + 1, "hostname"), "near");
-        // Cells of other tests draw the same, so on this machine it may be theirs.
+        // Check through the gateway, because another test's cell may hold the same port on the test
+        // machine.
         let drawn = self.published("far");
         assert!(drawn >= 32_768, "{drawn}");
         assert_eq!(self.ask_gateway("other", drawn), "far");
     }
 
-    /// The port of the hosts that leads to the guest's shell.
+    /// The host port that is published for the guest's shell.
     fn published(&self, name: &str) -> u16 {
         let said = self.docker.ok(&["port", name, &format!("{}/tcp", shell::PORT)]);
         let port = said.rsplit(':').next().and_then(|port| port.parse().ok());
         port.unwrap_or_else(|| panic!("no port: {said}"))
     }
 
-    /// Who answers a guest at this port of its gateway.
+    /// Connects from a guest to `port` on its gateway, and returns the responder's host name.
     fn ask_gateway(&self, asker: &str, port: u16) -> String {
         let ask = format!(
             "gateway=$(ip route | awk '/default/ {{print $3}}'); \
@@ -312,7 +318,7 @@ impl Story {
             let before = dropped().expect("nodes tell what their switches drop");
             let outcome = self.docker.run(&["exec", "--privileged", "thief", "sh", "-c", &script]);
             assert!(outcome.stdout.contains(" 0 packets received"), "{reason}: {outcome:?}");
-            // So there was something to drop.
+            // The drop counter proves that the frames were sent.
             wait::until(Duration::from_secs(30), "it is counted", || {
                 let now = dropped()?;
                 if now > before { Ok(()) } else { Err(format!("{metric} is {now}")) }
@@ -321,7 +327,7 @@ impl Story {
         self.docker.ok(&["rm", "-f", "thief"]);
     }
 
-    /// `name` is the cell's.
+    /// `name` is the name of the cell.
     fn a_transfer_outlives_what_carries_it(&self, name: &str) {
         claim("a transfer between two hosts goes on while every switch is killed");
         self.within("far", "head -c 262144 /dev/urandom > /block");
@@ -333,7 +339,7 @@ impl Story {
         assert_eq!(shell::ask(self.port, "hostname"), "one");
 
         claim("it goes on once a link is back that was cut");
-        // However long that takes, `far` is to stay where it is.
+        // Disarm HA, so that `far` does not fail over while its link is down.
         command_line::ok(&self.cell, 1, &["ha", "disarm", "default"]);
         let link = format!("{name}-v2");
         ip(&["link", "set", &link, "down"]);
@@ -365,7 +371,7 @@ impl Story {
         assert_eq!(self.within("far", again), received);
     }
 
-    /// Waits until another mebibyte of the transfer has come.
+    /// Waits until another mebibyte of the transfer has arrived.
     fn await_more(&self) {
         let received = || -> u64 {
             let bytes = self.within("one", "awk '$1 == \"eth0:\" {print $2}' /proc/net/dev");
@@ -398,7 +404,7 @@ impl Story {
         self.docker.ok(&["exec", "-d", "mover", "sh", "-c", FETCH]);
         let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port of this machine");
         socket.set_read_timeout(Some(Duration::from_millis(500))).expect("a time to wait");
-        // The first block of a file, and its last.
+        // A TFTP data packet for block 1. It is short, so it is also the last block.
         let block = b"\x00\x03\x00\x01a datagram";
         let answer = wait::until(Duration::from_secs(60), "the block is answered", || {
             let mut room = [0; 512];
@@ -441,7 +447,7 @@ impl Story {
         for name in ["one", "far"] {
             self.docker.ok(&["network", "connect", "six", name]);
         }
-        // No other network of theirs has it.
+        // Only the network `six` has IPv6, so the format yields a single address.
         let format = "{{range .NetworkSettings.Networks}}{{.GlobalIPv6Address}}{{end}}";
         let address = self.docker.ok(&["inspect", "-f", format, "far"]);
         let ask = format!("echo hostname | nc -w 10 {address} 7");

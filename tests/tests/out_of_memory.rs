@@ -1,4 +1,4 @@
-//! A container that wants more memory than it may have ends, and says why. It never hangs.
+//! A container that exceeds its memory limit exits and is reported as OOM-killed. It never hangs.
 
 use std::time::Duration;
 
@@ -13,8 +13,8 @@ fn a_container_without_memory_is_killed_and_never_hangs() {
     let archive = Cell::image_archive("busybox");
     docker.ok(&["load", "-i", archive.to_str().expect("a text path")]);
 
-    // Some of these are killed by the kernel at once; others starve over the pages of their own
-    // program, where the kernel sees progress for ever and the agent must end them.
+    // The kernel kills some of these containers immediately. Others thrash on their own program's
+    // pages, which the kernel counts as progress, so the guest agent must kill them.
     let script = "head -c 100m /dev/zero | tail >/dev/null";
     let names: Vec<String> =
         (0..by_length(3, 6)).map(|number| format!("starved-{number}")).collect();

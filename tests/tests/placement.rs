@@ -117,7 +117,7 @@ fn names(cell: &Cell) {
         let json = ["--silent", "-H", "content-type: application/json", "-d"];
         let mut curl = Command::new("curl");
         curl.args(json).args([&made, &format!("{}/v1/endpoints", cell.api(1))]);
-        // Within one process, so that the second comes before the news.
+        // Use one curl process, so that the second request arrives before replication does.
         curl.args(["--output", "/dev/null", "--next"]).args(json);
         curl.args([&asked, &format!("{}/v1/placements", cell.api(2 + round % 2))]);
         let answer = curl.output().expect("curl is on PATH").stdout;
@@ -127,7 +127,8 @@ fn names(cell: &Cell) {
     }
 }
 
-/// Holds everything that is left in pieces of one CPU, at the priority.
+/// Reserves all remaining capacity in units of one CPU at the given priority. Returns the number of
+/// reservations.
 fn fill(cell: &Cell, priority: &str) -> u64 {
     let shape = ["--cpus", "1", "-m", "64m", "--priority", priority];
     let room = command_line::json(cell, 1, &[&["capacity"][..], &shape[..]].concat());
@@ -221,13 +222,13 @@ fn events(cell: &Cell) {
     }
 }
 
-/// The first messages of the stream: id and data.
+/// Returns the id and data of the first `count` events after the revision `after`.
 fn stream(cell: &Cell, replica: u16, after: &str, count: usize) -> Vec<(String, String)> {
     let mut curl = Command::new("curl");
     curl.args(["--silent", "--no-buffer", "--max-time", "5", "-H", "accept: text/event-stream"]);
     curl.args(["-H", &format!("last-event-id: {after}")]);
     curl.arg(format!("{}/v1/events", cell.api(replica)));
-    // It ends by its time limit, for the stream does not.
+    // The stream never ends, so curl exits on its time limit.
     let output = curl.output().expect("curl is on PATH");
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     let mut messages = Vec::new();
@@ -250,7 +251,7 @@ fn first_host(cell: &Cell) -> String {
     text(&hosts[0]["name"])
 }
 
-/// Hosts of the container VMs whose name starts so.
+/// The hosts of the container VMs whose names start with `prefix`.
 fn hosts_of(cell: &Cell, prefix: &str) -> BTreeSet<String> {
     let all = command_line::json(cell, 1, &["get", "container-vms"]);
     let mine = all.as_array().expect("a list").iter();

@@ -1,6 +1,6 @@
-//! The placement API as its OpenAPI document promises it: schemathesis makes requests up from the
-//! document, valid and invalid ones, and holds every answer against it. It asks a real scheduler whose
-//! hosts play their part (`api/examples/serve.rs`), so that hosts can be lost and forgotten, too.
+//! Checks the placement API against its OpenAPI document. Schemathesis generates valid and invalid
+//! requests from the document and validates every response. The server is a real scheduler with
+//! mock hosts (`api/examples/serve.rs`), so that hosts can also be lost and forgotten.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -11,10 +11,10 @@ use berth_tests::cell::{Cell, fetch, few_starts};
 use berth_tests::{by_length, from_environment, wait};
 use serde_json::{Value, json};
 
-/// Requests made up for one operation and phase; more with `--long`.
+/// Number of generated requests per operation and phase. `--long` uses more.
 const EXAMPLES: &str = "15";
 const EXAMPLES_LONG: &str = "200";
-/// The same requests each time, so that a failure can be looked into.
+/// A fixed seed, so that a failure is reproducible.
 const SEED: &str = "1";
 
 #[test]
@@ -30,13 +30,13 @@ fn every_answer_is_what_the_document_promises_and_every_operation_can_succeed() 
     assert!(missed.is_empty(), "operations that never succeeded: {missed:?}");
 }
 
-/// About ten thousand requests.
+/// This test sends about ten thousand requests.
 #[test]
 fn each_bound_of_each_field_is_handled_as_the_document_promises() {
     Server::start("127.0.0.1:18102").check("examples,coverage");
 }
 
-/// The example, built with the tests beside the binary.
+/// The `serve` example, which is built with the tests next to the `berth` binary.
 struct Server {
     child: Child,
     address: &'static str,
@@ -44,7 +44,8 @@ struct Server {
 }
 
 impl Server {
-    /// Waits for the line that it writes once every object is there, a lost host among them.
+    /// Starts the server and waits for the line that it prints once all objects exist, including a
+    /// lost host.
     fn start(address: &'static str) -> Server {
         let directory = tempfile::tempdir().expect("a directory");
         let said = directory.path().join("serve.out");
@@ -105,7 +106,7 @@ fn operations(document: &Value) -> BTreeSet<(String, String)> {
     found
 }
 
-/// Operations that were answered with a status from 200 to 299.
+/// The operations that have returned a 2xx status.
 fn successes(metrics: &str) -> BTreeSet<(String, String)> {
     let label = |line: &str, name: &str| {
         let (_, rest) = line.split_once(&format!("{name}=\""))?;
@@ -120,7 +121,7 @@ fn successes(metrics: &str) -> BTreeSet<(String, String)> {
         .collect()
 }
 
-/// What a reference in the document refers to.
+/// Resolves a `$ref` within the document. Any other value is returned unchanged.
 fn resolved<'a>(document: &'a Value, value: &'a Value) -> &'a Value {
     match value["$ref"].as_str() {
         Some(reference) => {
@@ -152,7 +153,7 @@ fn schemathesis(directory: &Path, address: &str, phases: &str) -> Result<(), Str
     if output.status.success() { Ok(()) } else { Err(said) }
 }
 
-/// The document in the form that other programs take it.
+/// Checks the document as clients fetch it from a real cell.
 #[test]
 fn the_document_names_its_version_and_the_problem_of_every_refusal() {
     let cell = Cell::up_with("ad", 18200, few_starts());

@@ -1,4 +1,4 @@
-//! `berth up --preload`: a new cell has the images at once, and a later start replaces none.
+//! `berth up --preload`: a new cell starts with the images, and a later start replaces no image.
 
 use berth_tests::cell::Cell;
 use berth_tests::install::{berth, refused, text};

@@ -1,17 +1,18 @@
-//! Well-known programs out of Debian's packages run their own benchmarks and self-tests in real guests.
+//! Well-known programs from Debian's packages run their own benchmarks and self-tests in real
+//! guests.
 
 use berth_tests::cell::Cell;
 use berth_tests::claims::{Claims, claim};
 
 const SMALL: [&str; 4] = ["--hosts", "1", "--replicas", "1"];
 
-/// What `script` prints in a container of the image. Neither loading nor running is given a time: the images
-/// are large, and a translated guest is slow.
+/// Runs `script` in a container of the image and returns its output. There are no timeouts, because
+/// the images are large and guests under TCG are slow.
 fn run(cell: &Cell, image: &str, script: &str) -> String {
     run_with(cell, &[], image, script)
 }
 
-/// The same, with further flags of `docker run`.
+/// Like `run`, with extra flags for `docker run`.
 fn run_with(cell: &Cell, flags: &[&str], image: &str, script: &str) -> String {
     let docker = cell.docker(1);
     let archive = Cell::image_archive(image);
@@ -28,7 +29,7 @@ fn run_with(cell: &Cell, flags: &[&str], image: &str, script: &str) -> String {
 }
 
 /// # Panics
-/// If one of the texts is missing.
+/// If the output lacks any of the `wanted` strings.
 fn require(said: &str, wanted: &[&str]) {
     for text in wanted {
         assert!(said.contains(text), "{text:?} in {said}");
@@ -85,7 +86,7 @@ fn languages_pass_their_own_tests() {
     assert_eq!(run(&cell, "openjdk", &script), "2262 primes\n");
 }
 
-/// Counts those below 20,000 in four threads.
+/// A Java program that counts the primes below 20,000 in four threads.
 const PRIMES: &str = "\
 import java.math.BigInteger;
 import java.util.ArrayList;

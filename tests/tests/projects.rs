@@ -29,7 +29,7 @@ services:
         sleep infinity
 "#;
 
-/// `renew` moves the link through which `web` mounts a file.
+/// A Compose project in which `renew` retargets the symlink through which `web` mounts a file.
 const RENEWAL: &str = r#"
 x-box: &box {image: busybox, mem_limit: 128m, stop_signal: SIGKILL, command: sleep 86400}
 services:
@@ -131,7 +131,7 @@ impl Projects {
         self.ok(project, "compose up -d --pull never");
         let password = std::fs::read_to_string(self.path("postgres-secret/password.txt"));
         let password = password.expect("the secret").trim().to_owned();
-        // On stdin, because an exec's arguments are in its event.
+        // Pass the script on stdin, because an exec's arguments are recorded in its event.
         let script =
             format!("PGPASSWORD={password} psql -h 127.0.0.1 -U postgres -Atc 'select 6 * 7'");
         wait::until(TIMEOUT, "the password is accepted", || {

@@ -1,4 +1,5 @@
-//! What cannot be done is refused by name, with what to do instead, and leaves nothing behind.
+//! Impossible requests are refused with an error that names the cause and an alternative, and they
+//! leave nothing behind.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -17,7 +18,7 @@ fn what_cannot_be_done_is_refused_by_name_and_leaves_nothing() {
     let archive = Cell::image_archive("busybox");
 
     claim("an unknown image");
-    // Of a registry that nobody is: the hosts' own loopback.
+    // The registry address is a closed port on the hosts' own loopback.
     let outcome = docker.run(&["run", "--rm", "127.0.0.1:9/nope", "true"]);
     refused(&outcome, &["127.0.0.1:9/nope:latest", "cannot reach the registry", "docker load"]);
     nothing_was_made(&docker);
@@ -121,7 +122,7 @@ fn refused(outcome: &Outcome, words: &[&str]) {
     }
 }
 
-/// `berth up` that is expected to fail.
+/// Runs `berth up`, which is expected to fail.
 fn up(state: &Path, name: &str, port_base: u16, assets: &str) -> Outcome {
     let child = Command::new(from_environment("BERTH_BIN"))
         .args(["up", "--assets", assets, "--name", name])

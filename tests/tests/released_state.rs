@@ -1,8 +1,8 @@
-//! Today's binary opens the state that each release wrote: Raft log and snapshot, cell backup,
-//! image, stopped container, volumes with their snapshot and backup. From the second release on, also
-//! a tenant, two clusters, a shared volume and pushed files.
+//! Tests that the current binary opens the state that each release wrote: Raft log and snapshot,
+//! cell backup, image, stopped container, and volumes with their snapshot and backup. Releases
+//! after the first add a tenant, two clusters, a shared volume and pushed files.
 //!
-//! `tests/releases/record_state.py` made the archives and says what is in them.
+//! `tests/releases/record_state.py` created the archives and documents their contents.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
@@ -19,13 +19,13 @@ const SHAPE: &str =
 const FIRST_RELEASE: &str = "596a65a";
 const FILES: &str = "/tmp/berth-recorded";
 
-/// Each run of the image appends this to its output and to the files that it is given.
+/// Each run of the image appends this line to its output and to the files named in its arguments.
 const LINE: &str = "written by the guest\n";
 const EXIT_CODE: i32 = 7;
 
 type Claim = (&'static str, fn(&Cell));
 
-/// The volumes are read before the stopped container writes to them again.
+/// The order matters: the volumes are read before the stopped container writes to them again.
 const CLAIMS: [Claim; 5] = [
     ("snapshot", has_the_objects_of_the_snapshot),
     ("log", has_the_objects_of_the_log),
@@ -133,7 +133,7 @@ fn volumes_have_their_files_snapshot_and_backup(cell: &Cell) {
     assert_eq!(found, lines.concat().trim_end());
 }
 
-/// `docker save` reads the layers, and a new container the base disk.
+/// `docker save` exercises the layers, and a new container exercises the base disk.
 fn the_image_is_saved_and_runs(cell: &Cell) {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let saved = directory.path().join("image.tar");
@@ -154,7 +154,7 @@ fn the_stopped_container_starts_again_with_its_files(cell: &Cell) {
     assert_ran(cell.docker(1).run(&words("start --attach stopped")));
     assert_eq!(docker(cell, "logs stopped"), LINE.repeat(3).trim_end());
 
-    // Two of its three lines were written under the release.
+    // Two of the file's three lines were written under the old release.
     let copy = cell.state.path().join("written");
     cell.docker(1).ok(&["cp", "stopped:/written", copy.to_str().expect("a text path")]);
     assert_eq!(std::fs::read_to_string(copy).expect("the copied file"), LINE.repeat(3));
@@ -174,7 +174,7 @@ fn the_tenant_has_its_cluster_and_its_data(cell: &Cell) {
     assert_eq!((&vm["endpoint"], &vm["host"]), (&json!("tenant"), &json!("h2")), "{vm}");
 }
 
-/// It runs after busybox has been loaded.
+/// Requires the busybox image, which an earlier check loads.
 fn shared_and_pushed_files_are_served(cell: &Cell) {
     let list = format!("files ls {FILES}/conf {FILES}/live -o json");
     let listed = cell.docker(1).run_in(cell.state.path(), &from_environment("BERTH_BIN"), &list);

@@ -1,6 +1,6 @@
-//! A scheduler that is lost with its disk is replaced by a new one in one command, or in two, over
-//! real processes: three founders, one killed for good, one that joins. Nodes follow without being
-//! told by hand.
+//! Replaces a scheduler that is lost together with its disk, in one command or in two. The tests
+//! use real processes: three initial replicas, of which one is killed permanently, and a new
+//! replica that joins. Nodes must follow without being reconfigured.
 
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -10,12 +10,12 @@ use berth_tests::install::{berth, refused};
 use berth_tests::{from_environment, wait};
 use serde_json::Value;
 
-/// Replicas are 1 to this.
+/// The highest replica number.
 const REPLICAS: u16 = 5;
 const HOST: &str = "host-00000000000000000000000000000001";
 
 struct Schedulers {
-    /// Ports of replica N: this and N for the API, and so on by tens.
+    /// Replica N serves its API at `port_base + N`. Its other listeners follow in steps of ten.
     port_base: u16,
     directory: tempfile::TempDir,
     running: Vec<(u16, Child)>,
@@ -88,7 +88,8 @@ impl Schedulers {
             .expect("BERTH_BIN names the berth binary")
     }
 
-    /// The configuration of a node that knows of one scheduler.
+    /// Writes the configuration of a node that lists only one scheduler, and returns the file's
+    /// path.
     fn configure_node(&self, replica: u16) -> String {
         let pki = self.path("pki");
         self.berth(&["ca", "issue", "--directory", &pki, "--role", "node", "--id", HOST]);
@@ -116,14 +117,14 @@ impl Schedulers {
         self.node = Some(self.spawn("node", config, "node.log"));
     }
 
-    /// kill -9.
+    /// Kills the node with SIGKILL.
     fn kill_node(&mut self) {
         let mut node = self.node.take().expect("it runs");
         node.kill().expect("a child of ours can be killed");
         node.wait().expect("a killed child ends");
     }
 
-    /// Waits until one of these replicas has so many sessions with nodes.
+    /// Waits until one of `replicas` has `count` node sessions.
     fn await_sessions(&self, replicas: &[u16], count: usize) {
         let line = format!("berth_scheduler_node_sessions {count}");
         wait::until(Duration::from_secs(60), &line, || {
@@ -136,7 +137,7 @@ impl Schedulers {
         });
     }
 
-    /// kill -9, and its disk is gone with it.
+    /// Kills a replica with SIGKILL and deletes its data directory.
     fn lose(&mut self, replica: u16) {
         let position = self.running.iter().position(|(running, _)| *running == replica);
         let (_, mut child) = self.running.remove(position.expect("it runs"));
@@ -145,7 +146,7 @@ impl Schedulers {
         std::fs::remove_dir_all(self.path(&format!("data-{replica}"))).expect("its disk");
     }
 
-    /// What `berth` prints; it must succeed.
+    /// Runs `berth`, asserts that it succeeds, and returns its output.
     fn berth(&self, arguments: &[&str]) -> String {
         let output = Command::new(from_environment("BERTH_BIN"))
             .args(arguments)
@@ -215,7 +216,7 @@ fn nodes_follow_a_scheduler_that_their_configuration_does_not_name() {
     let config = schedulers.configure_node(3);
     schedulers.start_node(&config);
     schedulers.await_sessions(&[1, 2, 3], 1);
-    // From now on, nothing is there of which the node's configuration knows.
+    // Remove the only scheduler that the node's configuration lists.
     schedulers.lose(3);
     schedulers.start(4, "");
     schedulers.berth(&["replica", "replace", "3", "4", &schedulers.raft(4)]);
@@ -240,7 +241,7 @@ fn a_scheduler_lost_with_its_disk_is_replaced_in_one_command() {
     assert_eq!(schedulers.ids(), [1, 2, 4]);
     schedulers.await_ready(4);
 
-    // The new one counts: with it, the cell survives the next loss.
+    // The new replica is a voter, so the cell survives the loss of another replica.
     schedulers.berth(&["replica", "transfer", "4"]);
     assert!(schedulers.replicas().contains(&(4, "leader".to_owned())));
     schedulers.lose(1);
@@ -248,10 +249,10 @@ fn a_scheduler_lost_with_its_disk_is_replaced_in_one_command() {
     let endpoints = schedulers.berth(&["get", "endpoints", "--api", &schedulers.api(4)]);
     assert!(endpoints.contains("before") && endpoints.contains("after"), "{endpoints}");
 
-    // The dead one is still counted, so nobody else can be spared.
+    // The dead replica is still a member, so removing a live replica would lose the quorum.
     refused(&berth(&["replica", "remove", "2", "--api", &schedulers.api(4)]), "without replica 2");
 
-    // The same in two steps, after which the cell survives one more.
+    // Replace a replica in two steps, after which the cell survives another loss.
     schedulers.berth(&["replica", "remove", "1"]);
     assert_eq!(schedulers.ids(), [2, 4]);
     schedulers.start(5, "");

@@ -1,4 +1,5 @@
-//! A cell that lost every scheduler goes on from a backup, and what runs on its hosts never notices.
+//! A cell that has lost every scheduler is restored from a backup, without disturbing the VMs on
+//! its hosts.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -11,13 +12,13 @@ use berth_tests::cell::{Cell, fetch};
 use berth_tests::{command_line, from_environment, wait};
 use serde_json::Value;
 
-/// A scheduler that the test started; ended with it, after the cell was taken down.
+/// A scheduler that the test started. It is killed on drop, after the cell has been taken down.
 struct Scheduler(Option<Child>);
 
 impl Drop for Scheduler {
     fn drop(&mut self) {
         if let Some(mut child) = self.0.take() {
-            // It may have ended by itself.
+            // The process may have exited already.
             let _ = child.kill();
             let _ = child.wait();
         }
@@ -25,7 +26,7 @@ impl Drop for Scheduler {
 }
 
 impl Scheduler {
-    /// Replica 1 of the cell, alone, on `data`.
+    /// Starts replica 1 of the cell as the only scheduler, with `data` as its data directory.
     fn start(&mut self, cell: &Cell, data: &Path) {
         let config = moved(cell, data);
         let log = fs::File::create(cell.state.path().join("restored.log")).expect("a log file");
@@ -51,7 +52,7 @@ fn configuration(cell: &Cell) -> String {
     fs::read_to_string(config).expect("it can be read")
 }
 
-/// Where scheduler 1 listens for others.
+/// The Raft listen address of scheduler 1.
 fn address(cell: &Cell) -> String {
     let text = configuration(cell);
     let (_, raft) = text.split_once("[raft]").expect("a section of the log");
@@ -59,7 +60,7 @@ fn address(cell: &Cell) -> String {
     listen.expect("an address").trim_matches('"').to_owned()
 }
 
-/// Its configuration with another directory.
+/// Writes a copy of scheduler 1's configuration with another data directory, and returns its path.
 fn moved(cell: &Cell, data: &Path) -> PathBuf {
     let moved = format!("data = {:?}", data.display().to_string());
     let line = |line: &str| if line.starts_with("data = ") { moved.clone() } else { line.into() };
@@ -100,7 +101,7 @@ fn a_restored_cell_takes_back_what_runs_and_touches_nothing_before_it_knows() {
         docker.ok(&["run", "-d", "--name", name, "-m", "64m", "busybox", "sleep", "3600"]);
     }
 
-    // Under load, and through a replica that does not lead.
+    // Take the backup under load, through a follower.
     let file = cell.state.path().join("cell.backup");
     let backup = file.to_str().expect("a text path");
     let follower = (1..=3).find(|replica| *replica != cell.leader()).expect("three replicas");
@@ -121,7 +122,7 @@ fn a_restored_cell_takes_back_what_runs_and_touches_nothing_before_it_knows() {
     let revision = cell_view(&cell).expect("the cell")["revision"].clone();
     let revision = revision.as_str().expect("a text").to_owned();
 
-    // What the backup does not know of.
+    // Make changes that the backup does not contain.
     docker.ok(&["run", "-d", "--name", "later", "-m", "64m", "busybox", "sleep", "3600"]);
     docker.ok(&["kill", "two"]);
     docker.ok(&["wait", "two"]);
@@ -133,7 +134,7 @@ fn a_restored_cell_takes_back_what_runs_and_touches_nothing_before_it_knows() {
     for pid in cell.pids("scheduler", None) {
         signal(pid, "-KILL");
     }
-    // One host cannot answer.
+    // Freeze one node, so that it cannot answer the roll call.
     let absent = cell.pids("node", Some(3))[0];
     signal(absent, "-STOP");
     let data = cell.state.path().join("restored");
@@ -158,7 +159,7 @@ fn a_restored_cell_takes_back_what_runs_and_touches_nothing_before_it_knows() {
         if view["roll_call"].is_null() { Ok(()) } else { Err(view.to_string()) }
     });
 
-    // The one that was given up is back, and is asked before it is told anything.
+    // The node that was given up returns. It must report its VMs before it receives an assignment.
     signal(absent, "-CONT");
     let names: BTreeSet<&str> = ["one", "two", "three", "later"].into();
     wait::until(Duration::from_secs(60), "all four are known as running", || {

@@ -1,5 +1,5 @@
-//! Revoked certificates on a running cell: at every listener, over links that are open, and how their
-//! holders come back.
+//! Tests certificate revocation on a running cell: at every listener, on open connections, and the
+//! return of the affected hosts with new certificates.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -77,7 +77,8 @@ fn a_lost_key_opens_no_listener_and_its_holder_comes_back_with_another() {
     }
 }
 
-/// Of a certificate and its key, which the next ones replace; without `.pem`.
+/// Saves a copy of a certificate and its key before they are reissued. Returns the copy's path
+/// without `.pem`.
 fn copy(files: &Path) -> std::path::PathBuf {
     let old = files.with_file_name("old");
     for extension in ["pem", "key"] {
@@ -95,14 +96,15 @@ fn await_host(cell: &Install, state: &str) {
     });
 }
 
-/// Processes are told a moment after the command.
+/// Waits until a listener refuses the key. Processes learn of a revocation shortly after the
+/// command returns.
 fn await_refusal(cell: &Install, (address, role, files): (SocketAddr, Role, &std::path::PathBuf)) {
     wait::until(WAIT_TIMEOUT, &format!("{address} refuses the old key"), || {
         if is_let_in(cell, address, role, files) { Err("it does not".to_owned()) } else { Ok(()) }
     });
 }
 
-/// Whether who shows this certificate gets a Hello.
+/// Whether a client with this certificate completes the Hello exchange.
 fn is_let_in(cell: &Install, address: SocketAddr, role: Role, files: &Path) -> bool {
     let files = TlsFiles {
         ca: cell.path("pki/ca.pem"),

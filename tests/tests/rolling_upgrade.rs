@@ -1,7 +1,7 @@
-//! A cell is upgraded one process after the other, while clients write: nothing that was acknowledged
-//! is lost, and nobody waits longer than when a leader dies.
+//! A rolling upgrade of a cell while clients write. No acknowledged write may be lost, and no write
+//! outage may be longer than after a leader's death.
 //!
-//! The cell starts as the previous release, which `xtask/src/release.rs` builds.
+//! The cell starts with the previous release, which `xtask/src/release.rs` builds.
 
 use std::time::Duration;
 
@@ -14,10 +14,10 @@ use berth_tests::schedulers::{HOST, NODE_METRICS, READY, REPLICAS, Schedulers};
 use berth_tests::{from_environment, wait};
 
 const CLIENTS: usize = 2;
-/// Writes that must be accepted between two steps.
+/// Number of writes that must be accepted between two steps.
 const MEANWHILE: usize = 20;
-/// What a pause may last on a busy machine, whatever the dead leader's was: hosts are not called
-/// silent by then.
+/// A write outage of this length is tolerated on a busy test machine, even if the leader's death
+/// caused a shorter outage. Hosts are not yet marked silent by then.
 const PAUSE: Duration = Duration::from_secs(5);
 
 fn cell(caller: &Caller) -> Result<CellView, String> {
@@ -34,7 +34,8 @@ fn connected_host(caller: &Caller) -> Result<HostView, String> {
     }
 }
 
-/// All agree on a leader, and writes go on.
+/// Waits until all replicas agree on a leader and more writes are accepted. Returns the leader's
+/// index.
 fn settle(load: &Load, caller: &mut Caller) -> usize {
     let leader = wait::until(READY, "all agree on a leader", || caller.leader());
     let goal = load.accepted() + MEANWHILE;
@@ -65,7 +66,7 @@ fn a_cell_is_upgraded_one_process_after_the_other_under_load() {
     let ordinary = load.longest_pause(before);
     schedulers.restart_with(&old, leader);
 
-    // The leader last, as an operator would.
+    // Upgrade the leader last, as an operator would.
     let leader = settle(&load, &mut caller);
     let began = load.now();
     for step in 1..=REPLICAS {
@@ -90,7 +91,8 @@ fn a_cell_is_upgraded_one_process_after_the_other_under_load() {
         schedulers.stop(0);
         schedulers.restart_with(&old, 0);
         let said = schedulers.await_refusal(0);
-        // It stops at the log entry that raises the level, or at a snapshot of the new release.
+        // The old release stops at the log entry that raises the level, or at a snapshot of the new
+        // release.
         let refused = said.contains(&format!("the cell is at feature level {newest}"))
             || said.contains("run the release that wrote it or a newer one");
         assert!(refused, "{said}");

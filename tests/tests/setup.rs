@@ -1,5 +1,6 @@
-//! `berth init`, `join`, `context` and `doctor`, with hosts that run no guests. A script stands in for systemctl and
-//! runs the `ExecStart` of the units that berth wrote. `cargo xtask lab` has real systemd.
+//! Tests `berth init`, `join`, `context` and `doctor`, with hosts that run no guests. A script
+//! replaces systemctl and runs the `ExecStart` of the units that berth wrote. `cargo xtask lab`
+//! tests with real systemd.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -29,7 +30,8 @@ esac
 const TIMEOUT: Duration = Duration::from_secs(60);
 const HOST: [&str; 2] = ["--set", "hypervisor=simulated"];
 
-/// A root directory, which is its user's home too. Its services end with it.
+/// A simulated machine: a temporary root directory, which is also its user's home. Its services are
+/// stopped on drop.
 struct Machine {
     root: tempfile::TempDir,
     ports: u16,
@@ -61,7 +63,7 @@ impl Machine {
         self.run(&from_environment("BERTH_BIN"), arguments)
     }
 
-    /// A command that works on this machine's files.
+    /// Runs a `berth` command with `--root` set to this machine's directory.
     fn local(&self, arguments: &[&str]) -> Outcome {
         self.berth(&[arguments, &["--root", text(self.root.path())]].concat())
     }
@@ -95,7 +97,7 @@ impl Drop for Machine {
     }
 }
 
-/// The `berth join` commands in what `berth init` printed, without the program.
+/// Extracts the `berth join` commands from the output of `berth init`, without the program name.
 fn join_commands(printed: &str) -> Vec<Vec<&str>> {
     let commands = printed.lines().filter_map(|line| line.trim().strip_prefix("berth "));
     commands.map(|command| command.split(' ').collect()).collect()
@@ -107,7 +109,7 @@ fn one_command_a_machine_makes_a_cell_that_docker_reaches_over_tls() {
     let printed = first.set_up(&["init", "--name", "h1"], &HOST).expect_success("init");
     let [as_host, as_second, as_third] = &join_commands(&printed)[..] else { panic!("{printed}") };
     host.set_up(as_host, &["--name", "h2", HOST[0], HOST[1]]).expect_success("a host joins");
-    // The token has one use, which neither a mistake nor a late start takes away.
+    // The token is single-use. Neither a rejected join nor a join with `--no-start` may use it up.
     let as_no_scheduler: Vec<&str> =
         as_second.iter().copied().filter(|it| *it != "--scheduler").collect();
     refused(&second.set_up(&as_no_scheduler, &HOST), "with --scheduler");
@@ -131,7 +133,8 @@ fn one_command_a_machine_makes_a_cell_that_docker_reaches_over_tls() {
     let volumes = host.run("docker", &["--context", "cell", "volume", "ls", "-q"]);
     assert_eq!(volumes.expect_success("imported").trim(), "data");
 
-    // A tenant's certificate selects its endpoint, and its token reaches only that one.
+    // A tenant's certificate selects its endpoint, and its token gives access only to that
+    // endpoint.
     let team = first.path("team");
     first.berth(&["endpoint", "create", "team", "--directory", text(&team)]).expect_success("team");
     host.run("docker", &["context", "import", "team", text(&team.join("context.tar"))])

@@ -147,7 +147,7 @@ fn a_shared_volume_keeps_its_locks_and_synced_writes_through_migrations_and_a_fa
     await_count("volumes", 0);
 }
 
-/// The name of the container VM that has the volume's disk.
+/// The name of the container VM that the volume's disk is attached to.
 fn holder(docker: &Docker, volume: &str) -> String {
     docker.ok(&["volume", "inspect", "-f", "{{.Status.berth.holder}}", volume])
 }

@@ -1,5 +1,5 @@
-//! What clients do with containers in a day, over and over: none of it fails, and the cell takes no more of its
-//! machine afterwards. With `BERTH_SOAK_MINUTES=120` that goes on for two hours.
+//! A soak test that repeats typical container operations. No operation may fail, and the cell's
+//! resource usage must not grow. `BERTH_SOAK_MINUTES=120` runs it for two hours.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -22,8 +22,8 @@ use berth_tests::{leftovers, wait};
 /// Two hours have about 800 rounds, so the test detects a leak of 20 KiB per round, or 3 KiB per VM
 /// start.
 const MEMORY_KIB: u64 = 16 << 10;
-/// How many more files there may be than at the first look, and how many more open ones. Of up to 16 spare
-/// machines each has six, and a few that its node holds open; logs of schedulers have some more.
+/// Allowed growth since the first sample, both in files and in open descriptors. Each of up to 16
+/// spare VMs has six files, and its node holds a few open. The schedulers' logs add some more.
 const FILES: usize = 200;
 
 fn duration() -> Duration {
@@ -77,7 +77,7 @@ fn a_long_life_leaves_the_cell_as_it_was() {
     eprintln!("{round} rounds, idle: {last}");
 }
 
-/// One round. What is done through one endpoint is seen through the other.
+/// Runs one round. Changes made through one replica's endpoint are checked through the other.
 fn live(docker: &Docker, other: &Docker, round: usize, directory: &Path) {
     let keep = format!("echo {round} > /kept/number; {}", script(round));
     let run = ["run", "--rm", "-m", "64m", "-v", "kept:/kept", "busybox", "sh", "-c", &keep];
@@ -122,7 +122,7 @@ fn one_is_worked_with(docker: &Docker, other: &Docker, round: usize, directory: 
     docker.ok(&["rm", "box"]);
 }
 
-/// Clients that are killed while they are attached; the container goes on.
+/// Kills clients while they are attached, and checks that the container keeps running.
 fn clients_vanish(docker: &Docker, other: &Docker) {
     let run = ["run", "--name", "left", "-m", "64m", "busybox", "sh", "-c", "echo up; sleep 1000"];
     let mut run = spawn(docker.command(&run));
@@ -151,13 +151,13 @@ fn copy_in_and_out(docker: &Docker, other: &Docker, container: &str, directory: 
     assert_eq!(std::fs::read_to_string(&to).expect("the file came back"), container);
 }
 
-/// Says its number and ends with a code of its own.
+/// A script whose output and exit code are derived from `number`.
 fn script(number: usize) -> String {
     format!("echo {number}; exit {}", number % 100)
 }
 
 /// # Panics
-/// If the client of a [`script`] tells something else.
+/// If the client's output or exit code does not match [`script`].
 fn require_said(client: Child, number: usize) {
     let outcome = finish(client, "docker");
     let expected = (i32::try_from(number % 100).ok(), format!("{number}\n"));
@@ -171,15 +171,15 @@ fn await_logs(docker: &Docker, container: &str, expected: &str) {
     });
 }
 
-/// What a cell takes of its machine.
+/// A sample of a cell's resource usage.
 struct Look {
     processes: usize,
-    /// Among the processes.
+    /// The number of hypervisors, which are also counted in `processes`.
     hypervisors: usize,
     open_files: usize,
     /// Private memory in KiB of each process that `berth up` started, with its kind.
     memory: Vec<(&'static str, u64)>,
-    /// In the state directory.
+    /// The number of files in the state directory.
     files: usize,
     containers: usize,
 }
@@ -222,13 +222,13 @@ impl fmt::Display for Look {
     }
 }
 
-/// Kind and pid of what `berth up` started.
+/// The kind and PID of each process that `berth up` started.
 fn own_processes(cell: &Cell) -> Vec<(&'static str, u32)> {
     let kinds = ["scheduler", "node", "keeper", "switch"].into_iter();
     kinds.flat_map(|kind| cell.pids(kind, None).into_iter().map(move |pid| (kind, pid))).collect()
 }
 
-/// Pids of what the cell's own processes have started, also of those that ended and were not buried.
+/// PIDs of the children of the cell's processes, including zombies.
 fn children(cell: &Cell) -> BTreeSet<u32> {
     let own: BTreeSet<u32> = own_processes(cell).into_iter().map(|(_, pid)| pid).collect();
     let processes = std::fs::read_dir("/proc").expect("the kernel lists processes").flatten();
@@ -236,10 +236,10 @@ fn children(cell: &Cell) -> BTreeSet<u32> {
     pids.filter(|pid| parent(*pid).is_some_and(|parent| own.contains(&parent))).collect()
 }
 
-/// `None` if it is gone.
+/// The parent's PID, or `None` if the process has exited.
 fn parent(pid: u32) -> Option<u32> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // Its name stands in brackets, and may hold anything.
+    // Skip the process name, which is in parentheses and may contain any character.
     let (_, fields) = stat.rsplit_once(") ")?;
     fields.split_whitespace().nth(1)?.parse().ok()
 }

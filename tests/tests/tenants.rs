@@ -1,5 +1,5 @@
-//! Two tenants run the same Compose file over two clusters, and one's database migrates between the
-//! clusters under load.
+//! Two tenants run the same Compose file across two clusters, and one tenant's database migrates
+//! between the clusters under load.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -38,7 +38,7 @@ volumes:
 struct Tenant {
     name: &'static str,
     docker: Docker,
-    /// The first of its port range.
+    /// The first port of the tenant's port range.
     port: u16,
 }
 
@@ -164,7 +164,8 @@ impl Tenant {
         berth_tests::docker::install_plugins(&config);
         let docker = Docker { config, ..cell.docker(replica) };
 
-        // The directory alone is enough: its context has the address.
+        // The configuration directory is enough without `DOCKER_HOST`, because its context has the
+        // address.
         let mut by_context = docker.command(&["info", "-f", "{{.Name}} {{.DriverStatus}}"]);
         let info = by_context.env_remove("DOCKER_HOST").output().expect("docker runs");
         let info = String::from_utf8(info.stdout).expect("text");

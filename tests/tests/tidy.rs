@@ -1,7 +1,7 @@
-//! Rules of the tree that no compiler checks: which crate may use which, what pure zones must
-//! not touch, where versions and reasons stand, and which licences come in.
+//! Checks source tree rules that the compiler cannot: dependencies between crates, forbidden APIs
+//! in pure zones, where dependency versions are declared, and allowed licences.
 //!
-//! The rules are those of CONTRIBUTING.md; each failure names the file and the rule.
+//! The rules are described in CONTRIBUTING.md. Each failure names the file and the rule.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -20,7 +20,8 @@ fn metadata() -> Metadata {
         .expect("cargo metadata of this workspace")
 }
 
-/// For each of our packages, the packages of ours that it may use. `*` matches any suffix.
+/// For each workspace package, the workspace packages that it may depend on. `*` matches any
+/// suffix.
 fn allowed_edges() -> BTreeMap<&'static str, BTreeSet<&'static str>> {
     let table: &[(&str, &[&str])] = &[
         ("berth-model", &[]),
@@ -97,7 +98,7 @@ fn the_pure_crates_depend_on_no_runtime() {
     }
 }
 
-/// A module depends on those that it names as `crate::name` outside its tests.
+/// A module's dependencies are the modules that it names as `crate::name` outside its tests.
 #[test]
 fn the_modules_of_the_node_and_the_api_form_no_cycle() {
     for source in ["node/src", "api/src"].map(|source| root().join(source)) {
@@ -126,7 +127,7 @@ fn the_modules_of_the_node_and_the_api_form_no_cycle() {
     }
 }
 
-/// Folders and files where code decides and touches nothing.
+/// Folders and files whose code must be deterministic and free of I/O.
 const PURE_ZONES: &[&str] = &[
     "model/src",
     "scheduler/core/src",
@@ -189,7 +190,7 @@ fn pure_zones_touch_nothing() {
     assert!(wrong.is_empty(), "pure zones must not use:\n{}", wrong.join("\n"));
 }
 
-/// The folder of that name, and the file that stands beside it or alone.
+/// The Rust files of a zone: everything in the folder `zone`, and the file `zone.rs`.
 fn zone_files(zone: &str) -> Vec<PathBuf> {
     let folder = root().join(zone);
     let mut files = if folder.is_dir() { rust_files(&folder) } else { Vec::new() };
@@ -197,8 +198,8 @@ fn zone_files(zone: &str) -> Vec<PathBuf> {
     files
 }
 
-/// Lines of code with their number: no comments, and nothing from `#[cfg(test)]` on, which
-/// stands at the foot of a file.
+/// Returns the numbered lines of code, without comments and without the `#[cfg(test)]` module at
+/// the end of the file.
 fn code_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
     let is_module = |at: &usize| text[*at..].lines().nth(2).is_some_and(|line| line.ends_with('{'));
     let mut marks = text.match_indices("\n#[cfg(test)]").map(|(at, _)| at);
@@ -258,7 +259,8 @@ fn no_test_is_switched_off() {
     assert!(wrong.is_empty(), "a test that cannot run says so and fails:\n{}", wrong.join("\n"));
 }
 
-/// These crates have one program for all their tests, and a file that it does not name is never run.
+/// These crates have a single test binary, so a file that its `main.rs` does not declare would
+/// never run.
 #[test]
 fn no_file_of_tests_is_left_out_of_its_program() {
     let mut wrong = Vec::new();
@@ -377,7 +379,7 @@ fn no_banned_crate_comes_in() {
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
-/// BuildKit's API is protobuf. No link of berth's own is.
+/// BuildKit's API uses protobuf. None of berth's own protocols do.
 #[test]
 fn only_the_build_proxy_depends_on_prost() {
     let metadata = metadata();

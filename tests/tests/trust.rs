@@ -1,5 +1,5 @@
-//! Trust levels: who may begin to speak with whom, over TCP and UDP and with either network driver; and that no
-//! container begins with the machines of its cell.
+//! Tests which connections each trust level allows, over TCP and UDP and with both network drivers.
+//! Also tests that no container can connect to the cell's hosts or schedulers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, TcpListener};
@@ -13,8 +13,9 @@ use berth_tests::islands::{Door, ip, ran_as_root};
 use berth_tests::outside::{Outside, doors_that_answer, own_doors};
 use berth_tests::{by_length, command_line, leftovers, shell, wait};
 
-/// Each level, and who of these may begin: the container with the outside; others on its network with it, at
-/// a port that is not published, and at one that is; the outside with it, at one that is, and at another.
+/// Each level, and whether it allows these connections: container to outside, peer to an
+/// unpublished port, peer to a published port, outside to a published port, and outside to an
+/// unpublished port.
 const LEVELS: [(&str, [bool; 5]); 5] = [
     ("closed", [false, false, false, false, false]),
     ("outbound", [true, false, false, false, false]),
@@ -22,12 +23,12 @@ const LEVELS: [(&str, [bool; 5]); 5] = [
     ("published", [true, false, true, true, false]),
     ("open", [true, true, true, true, true]),
 ];
-/// Behind the gateway of every network.
+/// An external address that is reached through the gateway of every network.
 const BEYOND: &str = "203.0.113.9";
 const PUBLISHED: u16 = 8;
 const OTHER: u16 = 9;
 
-/// Responds with `yes` on each of its addresses, over TCP and UDP.
+/// A Perl server that responds with `yes` on each address in its arguments, over TCP and UDP.
 const SERVE: &str = r#"
 use IO::Socket::INET; use IO::Select;
 my $all = IO::Select->new;
@@ -42,7 +43,8 @@ while (1) {
     }
 }"#;
 
-/// Asks all of `tcp,address:port` at once, and says which answer.
+/// A Perl client that probes all `protocol,address:port` arguments concurrently, and prints the
+/// arguments that respond.
 const ASK: &str = r#"
 use IO::Socket::INET; use IO::Select;
 for my $at (@ARGV) {
@@ -81,7 +83,7 @@ fn levels(name: &str, port_base: u16, driver: &str) {
     let cell = Cell::up_with(name, port_base, &arguments);
     let outside = Outside::make(&cell);
     outside.ip(&["addr", "add", &format!("{BEYOND}/32"), "dev", "lo"]);
-    // Asks for addresses as a router does: with the one that it has on the link.
+    // Like a real router, the external machine must send ARP requests from its on-link address.
     let announce = "echo 2 > /proc/sys/net/ipv4/conf/all/arp_announce";
     let told = outside.command("sh").args(["-c", announce]).status();
     assert!(told.is_ok_and(|status| status.success()), "{announce}");
@@ -134,9 +136,10 @@ fn levels(name: &str, port_base: u16, driver: &str) {
             ("outside", target, PUBLISHED, outside_at_port),
             ("outside", target, OTHER, outsider),
         ];
-        // What is forbidden must never pass, and least of all in the round in which all else does.
+        // Retry until all allowed connections succeed. A forbidden connection fails the test in any
+        // round.
         wait::until(Duration::from_secs(90), &format!("{driver}, {level}: all that may"), || {
-            // All at once: who gets no answer asks for many seconds.
+            // Probe concurrently, because a blocked probe retries for many seconds.
             let asking = ["target", "near", "far", "outside"].map(|who| {
                 let within = || docker.command(&["exec", who, "perl"]);
                 let perl = if who == "outside" { asks_beyond() } else { within() };
@@ -165,16 +168,16 @@ fn levels(name: &str, port_base: u16, driver: &str) {
 
 fn remove_containers(cell: &Cell, docker: &Docker) {
     docker.ok(&["rm", "-f", "target", "near", "far"]);
-    // `rm` does not wait long for a slow host, and until that is done the network is in use.
+    // `rm` may return before a slow host has finished, and the network stays in use until then.
     leftovers::await_none(cell);
 }
 
 const ADDRESS: &str = "{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}";
 
-/// An external network, with the outside machine as its router.
+/// An external network, with the external machine as its router.
 struct Network {
     level: &'static str,
-    /// Without its last part.
+    /// The first three octets of the subnet.
     subnet: String,
 }
 
@@ -183,14 +186,15 @@ impl Network {
         let Network { level, subnet } = self;
         let (whole, gateway) = (format!("{subnet}.0/24"), format!("{subnet}.1"));
         outside.ip(&["addr", "add", &format!("{gateway}/24"), "dev", "eth0"]);
-        // What it asks itself comes from beyond.
+        // The external machine's own connections use the remote address as their source.
         outside.ip(&["route", "replace", &whole, "dev", "eth0", "src", BEYOND]);
         let set = ["network", "set", level, "--endpoint", "default", "--uplink", "lan"];
         let plan = ["--subnet", &whole, "--gateway", &gateway, "--trust", level];
         command_line::ok(cell, 1, &[&set[..], &plan].concat());
     }
 
-    /// The containers of another network come here, which is much quicker than starting new ones.
+    /// Moves the containers from another network to this network, which is much faster than
+    /// starting new containers.
     fn take_over(&self, docker: &Docker, other: &str) {
         for name in ["target", "near", "far"] {
             docker.ok(&["network", "disconnect", other, name]);
@@ -198,7 +202,7 @@ impl Network {
         }
     }
 
-    /// `target` and `near` on one host, `far` on another; all serve the same.
+    /// Starts `target` and `near` on one host and `far` on another. All three run the same server.
     fn start(&self, docker: &Docker) {
         let all = format!("0.0.0.0:{PUBLISHED}");
         let other = format!("0.0.0.0:{OTHER}");
@@ -222,12 +226,13 @@ impl Network {
     }
 }
 
-/// As [`ASK`] takes them.
+/// The TCP and UDP probe arguments for an address, in the format of [`PROBE`].
 fn asked(address: &str, port: u16) -> [String; 2] {
     ["tcp", "udp"].map(|kind| format!("{kind},{address}:{port}"))
 }
 
-/// Those of `all` that answer; `perl` runs it where the question is to come from.
+/// Returns the probes that get a response. `perl` is a command that runs Perl at the probes'
+/// source.
 fn answers(perl: Command, all: &[String]) -> BTreeSet<String> {
     heard(ask(perl, all))
 }
@@ -242,7 +247,7 @@ fn heard(asker: Child) -> BTreeSet<String> {
     said.lines().map(str::to_owned).collect()
 }
 
-/// Ends when dropped.
+/// A server process that is killed on drop.
 struct Speaker(Child);
 
 impl Drop for Speaker {
@@ -276,7 +281,7 @@ fn no_container_reaches_hosts_or_schedulers() {
     let mut doors = own_doors(&cell);
     doors.extend(more_addresses(&cell));
     doors.push(open.clone());
-    // Nodes look at their addresses when they start.
+    // Restart the nodes, because they read their host's addresses at startup.
     cell.kill_processes(&["node"]);
     for container in ["docked", "placed"] {
         wait::until(Duration::from_secs(60), "its host is spoken with again", || {
@@ -302,7 +307,7 @@ fn no_container_reaches_hosts_or_schedulers() {
     }
 }
 
-/// Gives each host one, where something listens.
+/// Adds a second address with a listener to each host, and returns the listeners' addresses.
 fn more_addresses(cell: &Cell) -> Vec<String> {
     let description = cell.description();
     let hosts = description["hosts"].as_array().expect("a list of hosts");

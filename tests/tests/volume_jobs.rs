@@ -1,5 +1,5 @@
-//! What is done to volumes while their users go on: backups, snapshots and moves, over deaths of guests,
-//! schedulers and hosts.
+//! Tests backups, snapshots and moves of volumes that are in use, including when guests, schedulers
+//! and hosts die.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -13,9 +13,9 @@ use berth_tests::docker::Docker;
 use berth_tests::{by_length, command_line, wait};
 use serde_json::Value;
 
-/// The store for backups that `berth up` gives each host.
+/// The backup store that `berth up` configures on each host.
 const STORE: &str = "backups";
-/// Checks what the runs before have synced, then goes on with it.
+/// Verifies the counter log that earlier runs synced, then continues counting.
 const COUNT: &str = "touch /data/log; n=$(wc -l < /data/log); seq $n | cmp - /data/log && echo found $n; \
                      while :; do n=$((n+1)); echo $n >> /data/log; sync; echo $n; done";
 
@@ -23,7 +23,7 @@ fn load(docker: &Docker, image: &str) {
     docker.ok(&["load", "-i", Cell::image_archive(image).to_str().expect("a text path")]);
 }
 
-/// What `berth volume …` says while it waits for the job.
+/// Runs `berth volume` with these arguments, and returns its stdout and stderr.
 fn job(cell: &Cell, arguments: &[&str]) -> String {
     let outcome = command_line::run(cell, 1, &[&["volume"][..], arguments].concat());
     assert_eq!(outcome.code, Some(0), "{arguments:?}: {outcome:?}");
@@ -40,7 +40,8 @@ fn snapshots(cell: &Cell, name: &str) -> Vec<String> {
     snapshots.map(|one| one["name"].as_str().expect("a name").to_owned()).collect()
 }
 
-/// Waits for one that was begun with `--detach`, from any replica that answers.
+/// Waits for a job that was started with `--detach`. Tolerates errors while the replica is
+/// unavailable.
 fn await_job(cell: &Cell, name: &str) {
     wait::until(Duration::from_secs(180), "the job has ended", || {
         let outcome = command_line::run(cell, 1, &["get", "volume", name, "-o", "json"]);
@@ -54,7 +55,7 @@ fn await_job(cell: &Cell, name: &str) {
     });
 }
 
-/// The newest backup of the volume, as `berth volume restore` takes it.
+/// The newest backup of the volume, in the form that `berth volume restore` accepts.
 fn newest_backup(cell: &Cell, name: &str) -> String {
     let list = ["volume", "backups", "--endpoint", "default", "--from", STORE];
     let listed = command_line::ok(cell, 1, &list);
@@ -63,7 +64,7 @@ fn newest_backup(cell: &Cell, name: &str) -> String {
     backups.max().unwrap_or_else(|| panic!("no backup of {name} in {listed}")).to_owned()
 }
 
-/// When each piece came into the store.
+/// The modification time of each chunk in the backup store.
 fn pieces(cell: &Cell) -> BTreeMap<PathBuf, SystemTime> {
     let mut files = files_below(&cell.state.path().join(STORE));
     files.retain(|file| file.parent().is_some_and(|folder| folder.ends_with("chunks")));
@@ -72,7 +73,8 @@ fn pieces(cell: &Cell) -> BTreeMap<PathBuf, SystemTime> {
     files.into_iter().map(|file| (file.clone(), written(&file).expect("a piece"))).collect()
 }
 
-/// Makes a backup that sends no piece again, and gives what it says.
+/// Takes a backup, asserts that no existing chunk was uploaded again, and returns the command's
+/// output.
 fn back_up(cell: &Cell, name: &str) -> String {
     let before = pieces(cell);
     let said = job(cell, &["backup", name, "--to", STORE]);
@@ -153,8 +155,8 @@ fn volumes_move_and_lose_nothing() {
     independently(|| a_schedule_keeps_so_many(&cell, &docker));
 }
 
-/// Of the container that counts: how many lines its newest run found and how many there are now. `runs` is
-/// how often it was started.
+/// Waits until run number `runs` of the counter container has made progress. Returns the line count
+/// that the run found at its start, and the current count.
 fn counted(docker: &Docker, runs: usize) -> (u64, u64) {
     wait::until(Duration::from_secs(60), "it counts on", || {
         let log = docker.ok(&["logs", "busy"]);
@@ -170,7 +172,8 @@ fn counted(docker: &Docker, runs: usize) -> (u64, u64) {
     })
 }
 
-/// Takes the power from the container that counts, in its first run; answers how many lines the second found.
+/// Cuts the power during the counter container's first run and restarts it. Returns the line count
+/// that the second run found.
 fn check_after_a_power_cut(cell: &Cell, docker: &Docker) -> u64 {
     cell.kill_hypervisors();
     assert_eq!(docker.ok(&["wait", "busy"]), "255");
@@ -199,7 +202,7 @@ fn a_move_under_a_writer_loses_nothing(cell: &Cell, docker: &Docker) {
         let start = docker.run(&["start", "busy"]);
         match start.code {
             Some(0) => Ok(()),
-            // The record is a moment behind the disk.
+            // The fleet's record of the volume lags briefly behind the disk's move.
             _ if start.stderr.contains("was just moved") => Err(start.stderr),
             _ => panic!("{start:?}"),
         }
@@ -214,7 +217,7 @@ fn a_move_under_a_writer_loses_nothing(cell: &Cell, docker: &Docker) {
 fn a_move_that_is_cancelled_changes_nothing(cell: &Cell, docker: &Docker) {
     claim("a move that is cancelled half way leaves all where it was, and nothing where it went");
     let mount = ["-v", "large:/data", "busybox"];
-    // It takes seconds to copy.
+    // Make the volume large enough that copying it takes seconds.
     let fill = ["dd", "if=/dev/zero", "of=/data/much", "bs=1M", "count=512"];
     docker.ok(&[&["run", "--rm"][..], &mount, &fill].concat());
     let count = ["sh", "-c", COUNT];
@@ -281,8 +284,8 @@ fn a_drain_leaves_nothing_without_a_word(cell: &Cell, docker: &Docker) {
     assert_eq!(volume(cell, "held")["datastore"], "shared");
 }
 
-/// The first is taken at once and each other five minutes later: with `BERTH_LONG=1` there are enough of them
-/// for the oldest to go.
+/// The first snapshot is taken immediately, and later snapshots every five minutes. Only with
+/// `BERTH_LONG=1` are there enough for the oldest to be deleted.
 fn a_schedule_keeps_so_many(cell: &Cell, docker: &Docker) {
     claim("a schedule takes snapshots of what it selects, and keeps two");
     let wanted = by_length(1, 3);

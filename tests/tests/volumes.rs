@@ -1,5 +1,5 @@
-//! Volumes as their users see them: what is on one outlives containers, hosts, power cuts and cells, and two
-//! never write it at once.
+//! Tests volumes from the user's side. A volume's data outlives containers, hosts, power cuts and
+//! cells, and a volume never has two writers at once.
 
 use std::time::Duration;
 
@@ -9,16 +9,17 @@ use berth_tests::docker::{Docker, finish, spawn};
 use berth_tests::{by_length, command_line, leftovers, wait};
 
 const SMALL: [&str; 4] = ["--hosts", "1", "--replicas", "1"];
-/// Of the two containers that want one volume.
+/// The names of the two containers that compete for one volume.
 const NAMES: [&str; 2] = ["one", "two"];
-/// Where each may run, so that every change of turns is one of hosts.
+/// The host of each container. They differ, so that every change of writer is also a change of
+/// host.
 const HOSTS: [&str; 2] = ["h1", "h2"];
 
 fn load(docker: &Docker, image: &str) {
     docker.ok(&["load", "-i", Cell::image_archive(image).to_str().expect("a text path")]);
 }
 
-/// Makes both, each bound to its host.
+/// Creates both containers, each pinned to its host.
 fn create_apart(cell: &Cell, docker: &Docker, command: &[&str]) {
     for (name, host) in NAMES.into_iter().zip(HOSTS) {
         let select = format!("who={name}");
@@ -30,8 +31,9 @@ fn create_apart(cell: &Cell, docker: &Docker, command: &[&str]) {
     }
 }
 
-/// Starts both at once, each through a scheduler of its own, time and again: one of them runs, on its host, and
-/// the other is told why not. `look` is at the one that runs.
+/// Starts both containers concurrently through different schedulers, `rounds` times. Exactly one
+/// must run, on its own host, and the other must be refused with the reason. `inspect` is called
+/// with the winner.
 fn race(cell: &Cell, rounds: usize, look: impl Fn(&str, usize)) {
     let doors = [cell.docker(1), cell.docker(2)];
     for round in 1..=rounds {

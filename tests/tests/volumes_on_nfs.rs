@@ -1,5 +1,5 @@
-//! Volumes on an NFS server: many containers write one, and a server that hangs stops nobody but those who
-//! wait for it.
+//! Tests volumes on an NFS server. Several containers can write one volume, and a hung server
+//! blocks only the containers that use it.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::time::Duration;
@@ -83,7 +83,7 @@ fn containers_share_a_volume_on_nfs_and_outlive_its_server() {
     leftovers::await_none(&cell);
 }
 
-/// Waits until one container sees something new of what another writes.
+/// Waits until the container `reader` sees new data from the container `writer`.
 fn await_news(docker: &Docker, reader: &str, writer: &str) {
     let file = format!("/shared/{writer}");
     let read = || docker.run(&["exec", reader, "cat", &file]);

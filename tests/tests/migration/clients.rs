@@ -1,4 +1,4 @@
-//! Docker clients that are at work in a container while it moves.
+//! Docker clients that stay active while their container migrates.
 
 use std::fs::{self, File};
 use std::io::{Read as _, Write as _};
@@ -14,26 +14,28 @@ use serde_json::{Value, json};
 
 use super::LIMIT;
 
-/// One whose output goes to a file.
+/// A client whose output goes to a file.
 pub struct Reader {
     pub client: Child,
     file: PathBuf,
 }
 
-/// An exec that is given numbered lines all the time, and says each again on stdout and on stderr.
+/// An exec that continuously receives numbered lines and echoes each to stdout and stderr.
 pub struct Echo {
     client: Child,
     files: [PathBuf; 2],
-    /// Writes until the sender is dropped, and answers what.
+    /// The thread that writes lines until the sender is dropped. It returns all the text that it
+    /// wrote.
     writer: (Sender<()>, JoinHandle<String>),
 }
 
-/// An exec with a terminal and no client, which ends once that has a certain size.
+/// A detached exec with a terminal. It exits once the terminal has a certain size.
 pub struct Terminal {
     url: String,
 }
 
-/// A `docker cp` out of the container, of which only the beginning is read until it is to finish.
+/// A `docker cp` out of the container. Only the start of the archive is read until `finish` is
+/// called.
 pub struct Download {
     client: Child,
 }
@@ -54,7 +56,8 @@ impl Reader {
         });
     }
 
-    /// All that it read, once the container has ended.
+    /// Waits for the client to exit after the container has stopped, and returns the client's
+    /// output.
     pub fn finish(self) -> String {
         finish(self.client, "a client that reads output");
         fs::read_to_string(&self.file).expect("what the client wrote")
@@ -141,7 +144,8 @@ impl Terminal {
 }
 
 impl Download {
-    /// Between the two words of the file: more than connections hold on their way.
+    /// Size of the hole between the file's two markers. It exceeds the buffers of the connections,
+    /// so the copy stays in flight.
     const HOLE_MIB: usize = 24;
 
     pub fn start(docker: &Docker, container: &str) -> Download {
@@ -159,14 +163,15 @@ impl Download {
 
     pub fn finish(self) {
         let Outcome { code, stdout, stderr } = finish(self.client, "docker cp");
-        // The file fills its last block, and two more end the archive.
+        // The file is padded to a full block, and two more blocks end the archive.
         let (hole, length) = (Self::HOLE_MIB << 20, (Self::HOLE_MIB << 20) + 3 * 512);
         let found = (code, stdout.rfind("first"), stdout.find("last"), stdout.len());
         assert_eq!(found, (Some(0), Some(0), Some(hole), length), "{stderr}");
     }
 }
 
-/// Short ones, one after the other: each has its output and its exit code, whenever the container moves.
+/// Runs short execs in a loop during `work`. Each must return its output and exit code, even while
+/// the container migrates.
 pub fn while_execs_come_and_go(docker: &Docker, container: &str, work: impl FnOnce()) {
     let (wanted, is_wanted) = mpsc::channel::<()>();
     std::thread::scope(|scope| {
@@ -181,7 +186,8 @@ pub fn while_execs_come_and_go(docker: &Docker, container: &str, work: impl FnOn
     });
 }
 
-/// A `docker cp` into the container that has the beginning of an archive, and waits for the rest.
+/// Starts a `docker cp` into the container that has received only the start of an archive and waits
+/// for the rest.
 pub fn begin_to_copy(docker: &Docker, container: &str) -> Child {
     docker.ok(&["exec", container, "mkdir", "/copied"]);
     let mut command = docker.command(&["cp", "-", &format!("{container}:/copied")]);

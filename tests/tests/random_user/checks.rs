@@ -1,4 +1,4 @@
-//! The agreement of both APIs, and the absence of leftovers.
+//! Checks that the Docker API and `/v1` agree, and that nothing is left after cleanup.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -14,7 +14,8 @@ const LIMIT: Duration = Duration::from_secs(90);
 const ID_DIGITS: usize = 64;
 const NONE: Value = Value::Null;
 
-/// Restart policies and failovers go on between two requests, so a difference may pass.
+/// Polls until both APIs agree. A difference can be transient, because restarts and failovers
+/// happen between requests.
 pub fn await_agreement(user: &mut User<'_>) {
     wait::until(LIMIT, "both APIs agree", || {
         compare_containers(user)?;
@@ -71,7 +72,7 @@ fn compare_containers(user: &User<'_>) -> Result<(), String> {
     same(rows(&docker, of_docker), rows(&vms, of_v1))
 }
 
-/// Deletes the tenant's objects in the way that the tenant would.
+/// Deletes all of the tenant's objects through the tenant's own APIs.
 pub fn delete_everything(user: &mut User<'_>) {
     wait::until(LIMIT, "the tenant has deleted everything", || {
         let mut refusals = Vec::new();
@@ -90,7 +91,8 @@ pub fn delete_everything(user: &mut User<'_>) {
         for name in own_networks(user)? {
             delete(user.docker(&format!("DELETE /networks/{name}"), NONE));
         }
-        // The removal of an image starts a garbage collection, which spares the images of container VMs.
+        // Wait until the container VMs are gone. Removing an image starts a garbage collection,
+        // which skips images that are still in use.
         same(user.list("/container-vms")?, Vec::new())?;
         for it in array(&user.docker("GET /images/json", NONE).ok()?) {
             delete(user.docker(&format!("DELETE /images/{}?force=1", text(&it["Id"])), NONE));
@@ -138,7 +140,8 @@ pub fn await_nothing_left(operator: &User<'_>) {
     }
 }
 
-/// `berth up` restarts a process that has panicked, so nothing else would show it.
+/// Scans the logs for panics. `berth up` restarts a panicked process, so nothing else would reveal
+/// a panic.
 pub fn assert_no_panic(cell: &Cell) {
     for log in files_below(&cell.state.path().join("log")) {
         let text = std::fs::read_to_string(&log).unwrap_or_default();
@@ -146,7 +149,7 @@ pub fn assert_no_panic(cell: &Cell) {
     }
 }
 
-/// The objects of a list that are not being removed.
+/// Lists the objects at `path` that are not being removed.
 fn existing(user: &User<'_>, path: &str) -> Result<Vec<Value>, String> {
     let mut items = user.list(path)?;
     items.retain(|it| it["state"] != "removing" && it["state"]["phase"] != "removing");

@@ -1,10 +1,11 @@
-//! Random users on real processes. Several tenants and an operator send random requests through the
-//! Docker API, `/v1` and the command line, while schedulers, nodes and hosts are killed.
+//! A randomised test with real processes. Several tenants and an operator send random requests
+//! through the Docker API, `/v1` and the command line, while schedulers, nodes and hosts are
+//! killed.
 //!
-//! No request may get a 500 or hang. After each round both APIs must agree about every object. After
-//! the deletion of everything, no object, allocation or file may be left.
+//! No request may get a 500 or hang. After each round both APIs must agree about every object.
+//! After everything is deleted, no object, allocation or file may be left.
 //!
-//! The seed determines each user's requests, but not how those of different users interleave.
+//! The seed determines each user's requests, but not how different users' requests interleave.
 
 mod checks;
 mod operator;

@@ -1,4 +1,4 @@
-//! The actions of the cell's operator, and the faults.
+//! The random actions of the cell's operator, including fault injection.
 
 use std::time::Duration;
 
@@ -58,7 +58,7 @@ pub const ACTIONS: &[Action] = &[
     action("revive a host", 1, revive),
 ];
 
-/// Leaves every scheduler and host running, and nothing in maintenance.
+/// Restores every scheduler and host, and ends all drains.
 pub fn end_faults(operator: &mut User<'_>) {
     revive(operator);
     (1..=3).for_each(|replica| operator.cell.await_scheduler(replica));
@@ -73,13 +73,13 @@ pub fn end_faults(operator: &mut User<'_>) {
     });
 }
 
-/// `berth up` restarts the process.
+/// Kills a random process of the given kind. `berth up` restarts it.
 fn kill(operator: &mut User<'_>, kind: &str, numbers: &[u16]) -> bool {
     let (number, description) = (operator.pick(numbers), operator.cell.description());
     let mut processes = description["processes"].as_array().expect("processes").iter();
     let process = processes.find(|it| it["kind"] == kind && it["number"] == number);
     let pid = process.and_then(|it| Pid::from_raw(it["pid"].as_i64()?.try_into().ok()?));
-    // The pid of a process that has ended may belong to another by now.
+    // Check the command line, because the PID of an exited process may have been reused.
     let state = operator.cell.state.path().to_string_lossy();
     let is_ours = |pid: &Pid| {
         let arguments = std::fs::read_to_string(format!("/proc/{}/cmdline", pid.as_raw_nonzero()));

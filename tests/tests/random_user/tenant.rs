@@ -1,5 +1,5 @@
-//! A tenant and its actions. Names come from small pools, so that requests meet the same objects in
-//! every state.
+//! A tenant and its random actions. Names come from small pools, so that requests hit the same
+//! objects in every state.
 
 use berth_tests::cell::Cell;
 use berth_tests::command_line;
@@ -133,7 +133,7 @@ fn docker(user: &User<'_>, request: &str) -> bool {
     user.docker(request, NONE).is_ok()
 }
 
-/// `{}` in the request stands for one of `names`.
+/// Sends a Docker request in which `{}` is replaced by a random entry of `names`.
 fn on(user: &mut User<'_>, names: &[&str], request: &str) -> bool {
     let name = user.pick(names);
     docker(user, &request.replace("{}", name))
@@ -148,7 +148,7 @@ fn on_vm(user: &mut User<'_>, request: &str) -> bool {
     user.v1(&request.replace("{}", name), NONE).is_ok()
 }
 
-/// `{}` in the line stands for one of `names`.
+/// Runs a command in which `{}` is replaced by a random entry of `names`.
 pub fn cli(user: &mut User<'_>, names: &[&str], line: &str) -> bool {
     let name = user.pick(names);
     user.cli(&line.replace("{}", name)).is_ok()

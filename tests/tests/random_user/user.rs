@@ -1,4 +1,5 @@
-//! One user: chooses actions, sends their requests to random replicas, and judges the responses.
+//! A simulated user, which chooses actions, sends their requests to random replicas, and checks the
+//! responses.
 
 use std::collections::BTreeSet;
 use std::process::Command;
@@ -14,12 +15,12 @@ use serde_json::Value;
 
 use super::tenant::Tenant;
 
-/// A request that takes longer hangs.
+/// A request that takes longer than this counts as hung.
 const HANG: Duration = Duration::from_secs(150);
-/// Pauses between two actions, which leave CPU time to the tests beside this one.
+/// Number of polling intervals to sleep between actions, to leave CPU time for concurrent tests.
 const PAUSES: u32 = 4;
 
-/// Something that a user does. It returns whether its last request succeeded.
+/// A weighted user action. `run` returns whether its last request succeeded.
 pub struct Action {
     pub name: &'static str,
     pub weight: u32,
@@ -36,7 +37,7 @@ pub struct User<'a> {
     pub tenant: Option<&'a Tenant>,
     /// The names of the actions that have succeeded.
     pub succeeded: BTreeSet<&'static str>,
-    /// The hosts that it has killed and not revived.
+    /// The hosts that this user has killed and not revived.
     pub dead_hosts: BTreeSet<&'static str>,
     rng: StdRng,
     replica: u16,
@@ -44,7 +45,7 @@ pub struct User<'a> {
 
 #[derive(Debug)]
 pub struct Response {
-    /// 0 if the connection failed, as it does while a scheduler restarts.
+    /// The HTTP status, or 0 if the connection failed, as it does while a scheduler restarts.
     pub status: u16,
     pub body: Value,
 }
@@ -93,7 +94,7 @@ impl<'a> User<'a> {
         self.send(&format!("{}/v1", self.cell.api(self.replica)), request, body)
     }
 
-    /// The items of a list of `/v1`.
+    /// Returns the items of a `/v1` list route.
     pub fn list(&self, path: &str) -> Result<Vec<Value>, String> {
         let page = self.v1(&format!("GET {path}?limit=1000"), Value::Null).ok()?;
         page["items"].as_array().cloned().ok_or_else(|| format!("no items in {page}"))
@@ -105,7 +106,7 @@ impl<'a> User<'a> {
         command.args(line.split_whitespace()).env("BERTH_API", self.cell.api(self.replica));
         command.envs(self.tenant.map(|tenant| ("BERTH_TOKEN", &tenant.token)));
         let outcome = finish_within(spawn(command), &format!("berth {line}"), HANG);
-        // 2 is a usage error, which would be a mistake of this test.
+        // Exit code 2 is a usage error, which would be a bug in this test.
         let is_orderly = matches!(outcome.code, Some(0 | 1));
         assert!(is_orderly && !outcome.stderr.contains("internal"), "berth {line}: {outcome:?}");
         if outcome.code == Some(0) { Ok(outcome.stdout) } else { Err(outcome.stderr) }

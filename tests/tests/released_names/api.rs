@@ -1,7 +1,7 @@
 //! Routes of `/v1` with their parameters, JSON fields and enumerated values.
 //!
-//! They are read from the OpenAPI document, which is made of the same table as the router and the
-//! request validation. So an alias has to be in the document, too.
+//! They are read from the OpenAPI document, which is generated from the same table as the router
+//! and the request validation. So an alias must appear in the document too.
 
 use berth_tests::cell::fetch;
 use serde_json::Value;
@@ -21,7 +21,7 @@ fn no_route_parameter_or_field_is_gone() {
     let released = list::released(KIND);
     list::assert_kept(&released, &[], |item| before.contains(item));
 
-    // The same check fails on a document that has lost a field.
+    // Verify that the check fails on a document that has lost a field.
     let fields = document["components"]["schemas"]["HostView"]["properties"].as_object_mut();
     fields.and_then(|fields| fields.remove("state_since_ms")).expect("hosts have this field");
     let after = listed(&document);
@@ -46,7 +46,7 @@ fn listed(document: &Value) -> Items {
 
 struct Walk<'a> {
     document: &'a Value,
-    /// References that are being followed; a schema may contain itself.
+    /// The stack of `$ref`s being followed, which stops the recursion in self-referential schemas.
     open: Vec<&'a str>,
     items: Items,
 }

@@ -15,7 +15,7 @@ fn no_subcommand_flag_or_value_is_gone() {
     let absent = [
         ("berth", "absent"),
         ("berth absent", "--help"),
-        // These two commands take an argument that could be mistaken for the name.
+        // These two commands take a positional argument, which could swallow the absent name.
         ("berth rule create", "absent"),
         ("berth create", "--absent"),
         ("berth get", "-Z"),
@@ -27,7 +27,7 @@ fn no_subcommand_flag_or_value_is_gone() {
     list::assert_kept(&list::released(KIND), &absent, is_present);
 }
 
-/// Everything that the help of `command` and of its subcommands shows.
+/// Collects all names from the help of `command` and of its subcommands.
 fn listed(command: &str) -> Items {
     let mut items = Items::new();
     for name in names(&help(command).unwrap_or_else(|| panic!("`{command}` has no help"))) {
@@ -39,7 +39,7 @@ fn listed(command: &str) -> Items {
     items
 }
 
-/// Whether the binary takes a name that its help does not show, such as a hidden alias.
+/// Whether the binary accepts a name that its help does not show, such as a hidden alias.
 fn is_accepted((command, name): &Item) -> bool {
     if is_subcommand(name) {
         return help(&format!("{command} {name}")).is_some();
@@ -59,8 +59,8 @@ fn is_subcommand(name: &str) -> bool {
     name.starts_with(char::is_alphabetic)
 }
 
-/// `berth help a b` fails unless both are subcommands; `berth a b --help` may take `b` for an
-/// argument.
+/// Returns a command's help, or `None` if it does not exist. `berth help a b` fails unless both
+/// words are subcommands, whereas `berth a b --help` may parse `b` as an argument.
 fn help(command: &str) -> Option<String> {
     let arguments: Vec<&str> = ["help"].into_iter().chain(command.split(' ').skip(1)).collect();
     let outcome = berth(&arguments);

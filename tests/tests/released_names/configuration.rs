@@ -1,4 +1,4 @@
-//! Configuration keys: today's binary accepts the files of each release.
+//! Configuration keys: the current binary accepts the files of each release.
 //!
 //! `config/<role>.toml` is the release's example, which has every key, without its comments.
 //! `config/<role>.hidden.toml` is optional, for keys that the example mentions only in a comment.
@@ -12,7 +12,8 @@ use super::{berth, list};
 
 const ROLES: [&str; 4] = ["scheduler", "node", "keeper", "switch"];
 
-/// No table takes this: it is neither a field, nor the name of a label, program, uplink or peer.
+/// A line that every table rejects: it is invalid as a field and as a label, program, uplink or
+/// peer entry.
 const ABSENT: &str = "absent = [{ key = [] }]";
 
 #[test]
@@ -37,7 +38,7 @@ fn assert_kept(role: &str, file: &Path) {
     if let Err(refusal) = check(role, &text) {
         panic!("{shown} is refused; keep its keys, as aliases if need be:\n{refusal}");
     }
-    // That proves something only if each table refuses the keys that it does not read.
+    // Acceptance proves something only if every table rejects unknown keys, so check that too.
     let lines: Vec<&str> = text.lines().collect();
     let headers = (1..=lines.len()).filter(|number| lines[number - 1].starts_with('['));
     for at in [0].into_iter().chain(headers) {
@@ -59,7 +60,7 @@ fn record(directory: &Path) {
     fs::create_dir_all(directory).expect("a directory for the files");
     for role in ROLES {
         let example = berth(&["config", "example", "--role", role]).expect_success(role);
-        // An optional key is `#key`, and a comment `# text`.
+        // In the example, an optional key is written `#key` and a comment `# text`.
         let lines = example.lines().filter(|line| !line.starts_with("# "));
         let lines: Vec<&str> = lines.map(|line| line.trim_start_matches('#')).collect();
         let file = directory.join(format!("{role}.toml"));

@@ -1,4 +1,4 @@
-//! Routes of the Docker API that are served. A scope is a path, and its names are methods.
+//! The supported routes of the Docker API. A scope is a path, and its names are HTTP methods.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
@@ -20,8 +20,8 @@ fn no_docker_route_is_gone() {
     list::assert_kept(&list::released(KIND), &absent, is_served);
 }
 
-/// Sends an invalid token, so that no handler runs: some would contact a registry. A route that is
-/// served answers 401, an unsupported one 501 and an unknown one 404.
+/// Sends an invalid token, so that no handler runs: some handlers would contact a registry. A
+/// supported route returns 401, an unsupported route 501 and an unknown route 404.
 fn is_served(address: &str, (path, method): &Item) -> bool {
     let path = path.replace(['{', '}'], "");
     let mut stream = TcpStream::connect(address).expect("the Docker endpoint listens");
@@ -39,7 +39,8 @@ fn is_served(address: &str, (path, method): &Item) -> bool {
     }
 }
 
-/// The rows of the route table that have a handler. The API has no document that lists them.
+/// The routes that have a handler, parsed from the route table's source, because no API document
+/// lists them.
 fn known_routes() -> Items {
     let file = concat!(env!("CARGO_MANIFEST_DIR"), "/../api/src/docker/routes.rs");
     let source = std::fs::read_to_string(file).expect("the route table");

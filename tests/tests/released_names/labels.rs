@@ -1,7 +1,7 @@
 //! The `berth.*` labels and options that Docker clients set, as `name=value`.
 //!
-//! A scope is the docker command that takes them, with `{}` in their place. The binary does not
-//! list them, so there is only `labels.hidden.txt`, which follows the documentation.
+//! A scope is the docker command that accepts the label, with `{}` as a placeholder. The binary
+//! cannot list its labels, so there is only `labels.hidden.txt`, which follows the documentation.
 
 use berth_tests::docker::Docker;
 
@@ -24,7 +24,8 @@ fn no_label_or_label_value_is_gone() {
     list::assert_kept(&released, &absent, |item| is_honoured(&docker, item));
 }
 
-/// Any label is accepted and stored. One that berth reads is also refused with an invalid value.
+/// Whether berth interprets a label. Any label is accepted and stored, so the evidence is that
+/// berth rejects an invalid value for this label.
 fn is_honoured(docker: &Docker, (command, label): &Item) -> bool {
     let run = |label: &str| {
         let unique = format!("n{}", rand::random::<u64>());

@@ -1,7 +1,7 @@
-//! Lists of released names: their file format, and the comparison with today's names.
+//! Lists of released names: their file format, and the comparison with the current names.
 //!
-//! A list is paragraphs. Each has scopes, one on a line, and then indented names that all of these
-//! scopes have:
+//! A list consists of paragraphs. Each paragraph has one scope per line, followed by the indented
+//! names that all of these scopes have:
 //!
 //! ```text
 //! berth start
@@ -65,7 +65,7 @@ pub fn hidden(kind: &str) -> Items {
     files.filter(|file| file.exists()).flat_map(read).collect()
 }
 
-/// An error lists the items that are not present.
+/// Returns an error that lists the released items that are missing.
 pub fn check(released: &Items, is_present: impl Fn(&Item) -> bool) -> Result<(), String> {
     let gone: Items = released.iter().filter(|item| !is_present(item)).cloned().collect();
     if gone.is_empty() {
@@ -74,8 +74,8 @@ pub fn check(released: &Items, is_present: impl Fn(&Item) -> bool) -> Result<(),
     Err(format!("released names are gone; keep them, as aliases if need be:\n{}", format(&gone)))
 }
 
-/// Asserts that all of `released` is present, and that `is_present` would notice a loss: it must
-/// reject each of `absent`, which no release had.
+/// Asserts that every item of `released` is present. As a control, also asserts that `is_present`
+/// rejects each item of `absent`, which no release had.
 pub fn assert_kept(released: &Items, absent: &[(&str, &str)], is_present: impl Fn(&Item) -> bool) {
     if let Err(gone) = check(released, &is_present) {
         panic!("{gone}");
@@ -98,7 +98,7 @@ fn parse(text: &str) -> Items {
     items
 }
 
-/// Names that are in the same scopes share a paragraph.
+/// Formats a list. Names that occur in the same scopes share a paragraph.
 fn format(items: &Items) -> String {
     let mut scopes_of: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for (scope, name) in items {

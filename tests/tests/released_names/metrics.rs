@@ -1,7 +1,7 @@
-//! Metrics as `name`, and their labels as `name{label}`.
+//! Released metric names, listed as `name`, and their labels, listed as `name{label}`.
 //!
-//! The scopes `scheduler` and `node` have what an idle process serves. The scope `registered` has
-//! the metrics that appear only after their first use, or with backups configured.
+//! The scopes `scheduler` and `node` have the metrics that an idle process serves. The scope
+//! `registered` has the metrics that appear only after their first use, or with backups configured.
 
 use std::path::Path;
 use std::time::Duration;
@@ -67,7 +67,8 @@ fn served(targets: &Targets) -> Items {
     items
 }
 
-/// A registry does not list metrics without series, but it refuses a second one of the same name.
+/// Probes by registering a duplicate: a registry does not list metrics without series, but it
+/// rejects a second metric with the same name.
 fn is_registered(name: &str) -> bool {
     let registry = Registry::new();
     api::ApiMetrics::register(&registry).expect("a new registry");

@@ -1,8 +1,8 @@
-//! Every name that a release offered to programs is still there. No test here starts a guest.
+//! Checks that every public name of every release still exists. No test here starts a guest.
 //!
 //! Each directory in `tests/releases` has the lists of one release. With `BERTH_RECORD=<commit>`
-//! the tests first write that release's lists from `BERTH_BIN`; see docs/formats.md.
-//! Does not check what a name does: the other tests do.
+//! the tests first write that release's lists from `BERTH_BIN`; see docs/formats.md. The behaviour
+//! behind a name is left to the other tests.
 
 mod api;
 mod command_line;
@@ -20,7 +20,7 @@ use berth_tests::cell::Cell;
 use berth_tests::docker::{Outcome, finish};
 use berth_tests::from_environment;
 
-/// One scheduler and one simulated host.
+/// A cell with one scheduler and one simulated host.
 fn simulated_cell(name: &str, port_base: u16) -> Cell {
     let arguments = "--hosts 1 --replicas 1 --hypervisor simulated --isolation processes";
     Cell::up_with(name, port_base, &arguments.split(' ').collect::<Vec<_>>())

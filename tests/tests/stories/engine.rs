@@ -1,5 +1,5 @@
-//! What a container asks of its own kernel and of the control plane for its whole life: rights, limits,
-//! mounts, health checks, restart policies, updates; with the stock Docker client and real guests.
+//! Tests container options with the stock Docker client and real guests: capabilities, limits,
+//! mounts, health checks, restart policies and updates.
 
 use std::time::Duration;
 
@@ -131,7 +131,7 @@ fn health_is_checked(docker: &Docker) {
     let log =
         docker.ok(&["inspect", "-f", "{{range .State.Health.Log}}{{.Output}}{{end}}", "well"]);
     assert!(log.contains("looked"), "{log}");
-    // Its node knows before the fleet does.
+    // The node learns the health status before the fleet does.
     wait::until(Duration::from_secs(60), "docker ps finds it healthy", || {
         let listed = docker.ok(&["ps", "--filter", "health=healthy"]);
         if listed.contains("(healthy)") { Ok(()) } else { Err(listed) }

@@ -1,5 +1,5 @@
-//! Images with the stock Docker client, a registry of Debian's and a real guest: pulled, pushed, saved,
-//! named, made of containers, and removed.
+//! Tests image operations with the stock Docker client, Debian's registry and a real guest: pull,
+//! push, save, tag, commit and remove.
 
 use berth_tests::cell::Cell;
 use berth_tests::claims::{claim, independently};
@@ -95,7 +95,7 @@ fn they_are_saved_and_loaded(docker: &Docker, cell: &Cell) {
 
 fn they_are_made_of_containers(docker: &Docker) {
     claim("docker commit of a running container, with what it changed");
-    // A second start leaves the file as it is.
+    // The script does not rewrite the file on a second start.
     let script =
         "[ -e /deep ] || echo new > /made; rm -f /bin/vi; mkdir -p /deep/er; exec sleep 1000";
     docker.ok(&["run", "-d", "--name", "work", "-e", "A=1", "busybox", "sh", "-c", script]);

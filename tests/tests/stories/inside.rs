@@ -1,5 +1,5 @@
-//! What clients do with a container that runs: processes beside its main one, files in and out, a
-//! look at it, a pause; with the stock Docker client and a real guest.
+//! Tests operations on a running container with the stock Docker client and a real guest: exec, cp,
+//! diff, top, stats, pause and rename.
 
 use std::process::{Child, Stdio};
 use std::time::Duration;
@@ -69,7 +69,8 @@ fn processes_run_beside_the_main_one(docker: &Docker, other: &Docker) {
     assert!(said.contains("executable file not found in $PATH"), "{missing:?}");
     assert_eq!(docker.run(&["exec", "box", "/etc"]).code, Some(126));
     docker.ok(&["exec", "box", "sh", "-c", "echo true > /tmp/script; chmod +x /tmp/script"]);
-    // The message comes before the agent knows that the process has ended, in most runs.
+    // Repeat to exercise a race: the error message usually arrives before the agent sees the
+    // process exit.
     for _ in 0..5 {
         let failed = docker.run(&["exec", "box", "/tmp/script"]);
         assert!(failed.stderr.contains("exec format error"), "{failed:?}");
@@ -136,7 +137,8 @@ fn files_go_in_and_out(docker: &Docker) {
     std::fs::create_dir_all(from.join("inner")).expect("a directory can be made");
     std::fs::write(from.join("inner/file"), "text").expect("a file can be written");
     std::os::unix::fs::symlink("/etc/passwd", from.join("link")).expect("a link can be made");
-    // Looks like a packed archive wherever a piece of the tar archive begins.
+    // Every 512-byte block starts with the gzip magic, so any chunk of the tar stream looks like a
+    // compressed archive.
     let block = [b"\x1f\x8b\x08".as_slice(), &[7; 509]].concat();
     std::fs::write(from.join("file.gz"), block.repeat(400)).expect("a file can be written");
     docker.ok(&["cp", from.to_str().expect("a text path"), "box:/copied"]);

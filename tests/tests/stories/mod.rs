@@ -1,6 +1,8 @@
-//! One short story with real guests for each feature, on three shared cells with default settings.
+//! One short scenario ("story") with real guests for each feature, on three shared cells with
+//! default settings.
 //!
-//! `cargo xtask test` runs these. The other tests with guests go deeper, and need `--full`.
+//! `cargo xtask test` runs these scenarios. The other tests with guests are more thorough, and need
+//! `--full`.
 
 mod engine;
 mod images;
@@ -48,7 +50,8 @@ fn pods_builds_and_compose() {
     run(|| Cell::up_with_defaults("sp", 25500, &[]), &[pods::story, projects::story]);
 }
 
-/// Each story starts without containers, and its failure does not hide those of later stories.
+/// Runs the stories on one cell. Each starts without containers, and a failure does not hide the
+/// failures of later stories.
 fn run(up: impl FnOnce() -> Cell, stories: &[fn(&Cell)]) {
     let _claims = Claims::begin();
     let cell = up();

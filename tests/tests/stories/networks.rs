@@ -11,7 +11,7 @@ use berth_tests::shell;
 use super::{await_output, berth, docker};
 
 const PUBLISHED: u16 = 17280;
-/// An address of the outside machine, behind the gateway.
+/// An address of the external machine that guests reach through their gateway.
 const BEYOND: &str = "203.0.113.9";
 
 /// Starts a container that serves a shell, and returns its address.
@@ -38,7 +38,8 @@ pub fn bridge_networks(cell: &Cell) {
     assert_eq!(shell::ask(PUBLISHED, "hostname"), "web");
 
     claim("another network is unreachable until the container is connected to it");
-    // The address is then an external one. The route keeps the connection on this machine.
+    // Before the connect, `web` treats the address as external. The route keeps that connection on
+    // the test machine.
     let outside = Outside::make(cell);
     outside.answer();
     outside.pass_for(cell, &address);
@@ -51,7 +52,7 @@ pub fn trust_levels(cell: &Cell) {
     let outside = Outside::make(cell);
     outside.answer();
     outside.ip(&["addr", "add", &format!("{BEYOND}/32"), "dev", "lo"]);
-    // Like a router, it must send ARP requests from its address on the link.
+    // Like a real router, the external machine must send ARP requests from its on-link address.
     let announce = "echo 2 > /proc/sys/net/ipv4/conf/all/arp_announce";
     assert!(outside.command("sh").args(["-c", announce]).status().expect("sh").success());
     for (level, subnet) in [("outbound", "10.7.1"), ("open", "10.7.2")] {

@@ -1,4 +1,4 @@
-//! A Compose project with a built image and pushed files, beside another tenant.
+//! A Compose project with a built image and pushed files, and its isolation from another tenant.
 
 use berth_tests::cell::Cell;
 use berth_tests::claims::claim;
@@ -23,7 +23,7 @@ pub fn story(cell: &Cell) {
     claim("Compose builds and starts a project that mounts local files");
     let (client, project) = (cell.docker(2), cell.state.path().join("shop"));
     client.load(&["dockerd"]);
-    // With this allowed registry, nothing is pulled from a public one.
+    // Allow only an unreachable registry, so that nothing is pulled from a public registry.
     berth(cell, "endpoint set default --builder-image dockerd --registry 127.0.0.1:9");
     std::fs::create_dir_all(project.join("site")).expect("a directory");
     let write = |name, text| std::fs::write(project.join(name), text).expect("a project's file");
