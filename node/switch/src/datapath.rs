@@ -26,28 +26,27 @@ use std::time::Duration;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-/// Frames to all that one machine may send in a second.
+/// Broadcast and multicast frames that one VM may send per second.
 const BROADCASTS_MAX: u32 = 200;
 
-/// The switch's datapath.
 pub struct Datapath {
     fabric: RwLock<Arc<Fabric>>,
     drivers: OnceLock<Vec<Arc<dyn Driver>>>,
-    /// By machines' words.
+    /// Broadcast rate limiters, by NIC socket id.
     to_all: Mutex<BTreeMap<String, BroadcastAllowance>>,
     sieve: Mutex<PacketFilter>,
     /// The origin of the packet filter's clock.
     began: Instant,
     tunnel: Option<Arc<Tunnel>>,
-    /// These hold the wires, not they them.
+    /// Weak, because the gateway and the uplinks hold strong references to the datapath.
     gateway: OnceLock<Weak<Gateway>>,
     uplinks: OnceLock<Weak<Uplinks>>,
     counters: Counters,
-    /// Open connections, as the gateway counts them.
+    /// Number of open gateway connections. Updated by the gateway.
     pub connections: AtomicU64,
-    /// Published ports that this host cannot listen on, as the gateway counts them.
+    /// Number of published ports that this host cannot listen on. Updated by the gateway.
     pub ports_unserved: AtomicU64,
-    /// Networks that the kernel carries, as its driver counts them.
+    /// Number of networks that the kernel forwards. Updated by the kernel driver.
     pub kernel_networks: AtomicU64,
     /// The number of DHCP leases on external networks, as counted by [`Uplinks`].
     pub leases: AtomicU64,
@@ -55,11 +54,11 @@ pub struct Datapath {
     loose: Option<tokio::sync::mpsc::UnboundedSender<Packet>>,
 }
 
-/// One that left the gateway, and for whom.
+/// A packet that the gateway sent: network, destination address and bytes.
 #[cfg(test)]
 type Packet = (NetworkId, Ipv4Addr, Vec<u8>);
 
-/// Ends with its owner.
+/// A spawned task that is aborted on drop.
 pub struct Task(JoinHandle<()>);
 
 impl Task {
@@ -67,7 +66,6 @@ impl Task {
         Task(actix_rt::spawn(work))
     }
 
-    /// By itself.
     pub fn is_over(&self) -> bool {
         self.0.is_finished()
     }
@@ -80,7 +78,7 @@ impl Drop for Task {
 }
 
 impl Datapath {
-    /// Of no machine yet.
+    /// Creates a datapath without drivers, gateway or uplinks.
     pub fn new(fabric: Fabric, tunnel: Option<Arc<Tunnel>>) -> Datapath {
         Datapath {
             fabric: RwLock::new(Arc::new(fabric)),
@@ -101,8 +99,8 @@ impl Datapath {
         }
     }
 
-    /// For tests of the gateway: without machines. What goes to guests comes out here, and what
-    /// goes to gateways of other hosts.
+    /// Creates a datapath without VMs, for gateway tests. The returned channel receives all packets
+    /// sent to guests and to gateways of other hosts.
     #[cfg(test)]
     pub fn loose(fabric: Fabric) -> (Arc<Datapath>, tokio::sync::mpsc::UnboundedReceiver<Packet>) {
         let (sender, receiver) = tokio::sync::mpsc::unbounded_channel();
@@ -132,14 +130,14 @@ impl Datapath {
         Arc::clone(&self.fabric.read().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Goes by `fabric` from the next frame on.
+    /// Replaces the fabric, effective from the next frame, and updates the drivers.
     pub fn follow(&self, fabric: Fabric) {
         *self.fabric.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(fabric);
         self.plug_in();
     }
 
-    /// Serves exactly the NIC sockets in the state. A socket that fails is retried on the next
-    /// call.
+    /// Makes the drivers serve exactly the NIC sockets in the network state. A socket that fails is
+    /// retried on the next call.
     pub fn plug_in(&self) {
         let fabric = self.fabric();
         lock(&self.to_all).retain(|word, _| fabric.state().cables.contains_key(word));
@@ -154,7 +152,7 @@ impl Datapath {
         }
     }
 
-    /// Hears other hosts for as long as the task lives.
+    /// Spawns a task that receives frames from other hosts. Returns `None` without a tunnel.
     pub fn hear(self: &Arc<Self>) -> Option<Task> {
         let tunnel = Arc::clone(self.tunnel.as_ref()?);
         let wires = Arc::downgrade(self);
@@ -167,8 +165,8 @@ impl Datapath {
         }))
     }
 
-    /// An IP packet of this host's gateway to a container VM, wherever it is. What finds no room is
-    /// lost, as on any wire.
+    /// Sends an IP packet from the local gateway to a container VM on any host. The packet is
+    /// dropped if a queue is full.
     pub fn to_guest(&self, network: NetworkId, to: Ipv4Addr, packet: &[u8]) {
         #[cfg(test)]
         if let Some(loose) = &self.loose {
@@ -183,7 +181,7 @@ impl Datapath {
         self.pass(&fabric, None, AcceptedFrame { network, frame, ways: vec![way] });
     }
 
-    /// An IP packet of a guest here to the gateway of another host.
+    /// Sends an IP packet from a local guest to the gateway of another host.
     pub fn to_gateway(&self, host: &SwitchAddress, network: NetworkId, packet: &[u8]) {
         #[cfg(test)]
         if let Some(loose) = &self.loose {
@@ -203,7 +201,8 @@ impl Datapath {
         }
     }
 
-    /// A frame of this host's gateway to another host: a note comes out there at [`Gateway::note`].
+    /// Sends a frame from the local gateway to another host. That host passes flow notices to
+    /// [`Gateway::receive_notice`].
     pub fn to_host(&self, host: &SwitchAddress, network: NetworkId, frame: Vec<u8>) {
         let passage = AcceptedFrame { network, frame, ways: vec![FrameRoute::Host(*host)] };
         self.pass(&self.fabric(), None, passage);
@@ -229,7 +228,7 @@ impl Datapath {
         }
     }
 
-    /// A frame that a machine sent, as its driver got it. Never waits.
+    /// Forwards a frame that a driver received from a local VM. Never blocks.
     pub fn take_from_machine(&self, word: &str, frame: Vec<u8>) {
         let fabric = self.fabric();
         let slot = fabric::slot(&frame);
@@ -271,7 +270,7 @@ impl Datapath {
         }
     }
 
-    /// Counts a frame that goes nowhere.
+    /// Counts a dropped frame.
     pub fn lose(&self, lost: DropReason) {
         self.counters.dropped(lost);
     }
@@ -292,7 +291,8 @@ impl Datapath {
         ways.len() < before
     }
 
-    /// A frame of another host, which this one can be sure of. Never waits.
+    /// Forwards a frame from another host. The caller must have verified that `host` sent it. Never
+    /// blocks.
     pub fn take_from_host(&self, host: SwitchAddress, network: [u8; 16], frame: Vec<u8>) {
         let fabric = self.fabric();
         let gateway = || self.gateway.get().and_then(Weak::upgrade);
@@ -314,7 +314,8 @@ impl Datapath {
         }
     }
 
-    /// `origin` is `None` for what this host's gateway sends, or the building.
+    /// Sends the frame along each of its routes. `origin` is `None` for frames from the local
+    /// gateway or an external network.
     fn pass(&self, fabric: &Fabric, origin: Option<Origin>, passage: AcceptedFrame) {
         let AcceptedFrame { network, frame, ways } = passage;
         for way in ways {
@@ -345,7 +346,7 @@ impl Datapath {
                         Err(lost) => self.lose(lost),
                     }
                 }
-                // Who sends to it sends to nobody else.
+                // A frame for the gateway has no other destination.
                 FrameRoute::Gateway => {
                     let gateway = self.gateway.get().and_then(Weak::upgrade);
                     if let (Some(gateway), Some(origin), Some(packet)) =
@@ -360,7 +361,7 @@ impl Datapath {
         }
     }
 
-    /// To a NIC that does not take everything.
+    /// Delivers a frame to a NIC whose policy requires the packet filter.
     fn through(&self, gate: &NicPolicy, word: &str, slot: u8, mut frame: Vec<u8>) {
         if !lock(&self.sieve).enters(gate, &mut frame, self.began.elapsed()) {
             return self.lose(DropReason::Trust);

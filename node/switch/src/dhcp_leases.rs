@@ -21,7 +21,7 @@ type DhcpLeaseStatus = (Ipv4Addr, GuestLease);
 /// The DHCP requests in progress.
 pub struct DhcpLeases {
     uplinks: Arc<Uplinks>,
-    /// By words of machines and slots of their NICs.
+    /// Keyed by NIC socket id and NIC slot.
     asked: BTreeMap<(String, u8), DhcpLeaseRequest>,
 }
 
@@ -37,7 +37,7 @@ impl DhcpLeases {
         DhcpLeases { uplinks, asked: BTreeMap::new() }
     }
 
-    /// Forgets NICs that are gone, also where there is another in their place.
+    /// Cancels the requests of NICs that were removed or replaced by a NIC on another network.
     pub fn follow(&mut self, fabric: &Fabric) {
         self.asked.retain(|(word, slot), asked| {
             fabric.gate(word, *slot).is_some_and(|gate| gate.nic.0 == asked.network)
@@ -77,7 +77,7 @@ impl DhcpLeases {
         let (tell, answer) = oneshot::channel();
         let uplinks = Arc::clone(&self.uplinks);
         let task = Task::spawn(async move {
-            // Nobody waits for it once the machine is gone.
+            // The receiver is dropped if the VM was removed.
             let _ = tell.send(uplinks.lease(&uplink, mac, wanted).await);
         });
         Some(DhcpLeaseRequest { network: nic.network, answer, _task: task })
@@ -102,7 +102,7 @@ mod tests {
         state.cables.insert("a".into(), cable(vec![nic]));
         let fabric = Fabric::new(Arc::new(state), None);
         let wires = Arc::new(Datapath::new(Fabric::new(Arc::default(), None), None));
-        // Without a way there.
+        // No uplinks are configured, so every DHCP exchange fails.
         let mut lending = DhcpLeases::new(Uplinks::open(&BTreeMap::new(), &wires));
         let mut ask = |word: &str| {
             let answer = lending.answer(&fabric, word.to_owned(), 0);

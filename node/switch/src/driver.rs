@@ -1,7 +1,7 @@
 //! The driver interface, which moves frames between this host's VMs and the switch.
 //!
 //! ```text
-//! VM ─ driver ─► datapath ─► the fabric selects destinations ─► Driver::give ─► VM
+//! VM ─ driver ─► datapath ─► the fabric selects destinations ─► Driver::deliver ─► VM
 //! ```
 //!
 //! There are two implementations. [`super::sockets`] needs no privileges. [`super::kernel`] lets
@@ -18,32 +18,35 @@ use tokio::sync::watch;
 /// Longer frames from a VM are dropped, unless they are to be segmented.
 pub const FRAME_MAX: usize = 4096;
 
-/// One that serves a machine has it alone: whichever comes first in [`super::datapath::Datapath::drive`].
+/// Moves frames between VMs and the switch. Each VM uses only one driver: the first match in the
+/// list passed to [`super::datapath::Datapath::set_drivers`].
 pub trait Driver: Send + Sync {
     /// Serves exactly this driver's NIC sockets in the state. Called every second, so failures are
     /// retried.
     fn follow(&self, fabric: &Arc<Fabric>);
 
-    /// For a driver that follows in the background: turns true when it has finished or failed.
+    /// If the driver applies the state in the background, returns a flag that turns true when the
+    /// update has finished or failed.
     fn progress(&self) -> Option<watch::Receiver<bool>> {
         None
     }
 
-    /// Whether the gateway keeps the connections of its VMs in user space too.
+    /// Whether the gateway also handles the connections of this driver's VMs in user space.
     fn is_in_user_space(&self) -> bool {
         false
     }
 
-    /// Whether the machine with this word is its own.
+    /// Whether this driver serves the VM with this NIC socket id.
     fn serves(&self, word: &str) -> bool;
 
-    /// Gives a frame to a machine, tagged as its NIC wants it. Never waits.
+    /// Sends a frame to a VM. The frame must already be tagged for the target NIC. Never blocks.
     fn give(&self, word: &str, frame: Vec<u8>) -> Result<(), DropReason>;
 
-    /// Whether a frame that this machine sent, from its NIC `slot`, went there without the switch.
+    /// Whether frames from NIC `slot` of the VM `from` reach `route` without passing through the
+    /// switch.
     fn has_carried(&self, from: &str, slot: u8, way: &FrameRoute) -> bool;
 
-    /// Frames that it dropped and the switch never saw, since it began: by one of
-    /// [`berth_metrics::node::SWITCH_LOSSES`].
+    /// Cumulative counts of frames that the driver dropped before they reached the switch, keyed by
+    /// a reason from [`berth_metrics::node::SWITCH_LOSSES`].
     fn dropped(&self) -> BTreeMap<String, u64>;
 }

@@ -25,20 +25,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-/// A state of the networks, and what is derived from it.
+/// A network state and the forwarding tables derived from it.
 pub struct Fabric {
     state: Arc<NetworkState>,
     own: Option<SwitchAddress>,
     ends: BTreeMap<(NetworkId, Ipv4Addr), FabricPort>,
-    /// Who has which MAC.
+    /// The IP address for each network and MAC.
     addresses: BTreeMap<(NetworkId, [u8; 6]), Ipv4Addr>,
-    /// Whom a broadcast reaches: NICs here, and other hosts.
+    /// The broadcast destinations of each network: local NICs and other hosts.
     members: BTreeMap<NetworkId, BTreeSet<FrameRoute>>,
-    /// Who is here on the building's networks, by these and by MACs.
+    /// The local NICs on external networks, by uplink and MAC.
     beside: BTreeMap<String, BTreeMap<[u8; 6], (NetworkId, FrameRoute)>>,
     /// The policies of local NICs, by NIC socket and slot.
     gates: BTreeMap<String, BTreeMap<u8, NicPolicy>>,
-    /// See [`Fabric::machine`]; `None` where two could be meant.
+    /// NIC socket ids for [`Fabric::find_vm`], by home network number, slot and MAC. `None` if two
+    /// VMs have the same key.
     speakers: BTreeMap<(u32, u8, [u8; 6]), Option<String>>,
 }
 
@@ -52,7 +53,7 @@ struct FabricPort {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AcceptedFrame {
     pub network: NetworkId,
-    /// Has no tag.
+    /// The frame, without a VLAN tag.
     pub frame: Vec<u8>,
     pub ways: Vec<FrameRoute>,
 }
@@ -65,7 +66,7 @@ pub enum FrameRoute {
         slot: u8,
     },
     Host(SwitchAddress),
-    /// IPv4, to this host's gateway.
+    /// To this host's gateway.
     Gateway,
     /// Back to the sender: an ARP reply, tagged for the sender's NIC.
     Back(Vec<u8>),
@@ -76,32 +77,32 @@ pub enum FrameRoute {
 /// The reason a frame is dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DropReason {
-    /// The NIC socket is not in the state.
+    /// The NIC socket is not in the network state.
     Unplugged,
     /// No NIC on the socket has the frame's tag.
     Tag,
     Malformed,
-    /// The sender claims a MAC that is not its own.
+    /// The source MAC does not belong to the sender.
     Mac,
-    /// The sender claims an address that is not its own.
+    /// The source IP address does not belong to the sender.
     Address,
-    /// Nobody is there who takes it.
+    /// The frame has no reachable receiver.
     Receiver,
     /// The NIC socket exceeded its broadcast rate. Reported by [`super::datapath::Datapath`], which
     /// has a clock.
     TooMany,
-    /// The trust level of the NIC that sent it, or of the one that it is for.
+    /// The trust level of the sending or receiving NIC forbids the frame.
     Trust,
-    /// A part of a datagram whose other parts did not come, or one too many.
+    /// The frame is a fragment of an incomplete datagram, or exceeds the reassembly limit.
     Fragment,
-    /// The machine takes no more now.
+    /// The receiver's queue is full.
     Full,
-    /// The machine is another user's, and this process may not send to it.
+    /// The VM runs as another user, and this process lacks permission to send to it.
     Refused,
 }
 
 impl Fabric {
-    /// `own` is where other hosts reach this one.
+    /// `own` is the address at which other hosts reach this switch.
     pub fn new(state: Arc<NetworkState>, own: Option<SwitchAddress>) -> Fabric {
         let mut ends = BTreeMap::new();
         let mut members: BTreeMap<NetworkId, BTreeSet<FrameRoute>> = BTreeMap::new();
@@ -112,7 +113,7 @@ impl Fabric {
             ends.insert((target.network, target.address), end);
         }
         let known = &state.directory.networks;
-        // Those on the building's networks are reached there, not by their hosts.
+        // Neighbours on external networks are reached through the uplink, not through their hosts.
         let is_ours = |id: &NetworkId| known.get(id).is_none_or(|network| network.outer.is_none());
         let neighbours = state.directory.neighbours.iter();
         let neighbours = neighbours.filter(|((id, _), each)| elsewhere(&each.at) && is_ours(id));
@@ -135,7 +136,7 @@ impl Fabric {
                 let speaker = speakers.entry((number, nic.slot, nic.mac));
                 speaker.and_modify(|other| *other = None).or_insert_with(|| Some(word.clone()));
                 members.entry(nic.network).or_default().insert(way.clone());
-                // One that waits for its address has none.
+                // A NIC that is waiting for a DHCP lease has no address yet.
                 if !nic.address.is_unspecified() {
                     ends.insert((nic.network, nic.address), FabricPort { way, mac: nic.mac });
                 }
@@ -151,18 +152,18 @@ impl Fabric {
         &self.state
     }
 
-    /// Where other hosts reach this one.
+    /// The address at which other hosts reach this switch.
     pub fn own(&self) -> Option<SwitchAddress> {
         self.own
     }
 
-    /// Whether other hosts reach this one there.
+    /// Whether `at` is this switch's address.
     pub fn is_own(&self, at: &SwitchAddress) -> bool {
         self.own.as_ref() == Some(at)
     }
 
-    /// All other hosts that this one speaks with: those of its cluster, for each serves the ports of all, and those
-    /// that have something of the same networks.
+    /// Returns the peer hosts: all other hosts in the cluster, because every host serves every
+    /// published port, and all hosts that share a network with this host.
     pub fn hosts(&self) -> BTreeSet<SwitchAddress> {
         let directory = &self.state.directory;
         let neighbours = directory.neighbours.values().map(|neighbour| neighbour.at);
@@ -170,7 +171,7 @@ impl Fabric {
         others.filter(|at| Some(*at) != self.own).collect()
     }
 
-    /// What becomes of a frame that a machine sent.
+    /// Validates and routes a frame from a local VM.
     pub fn forward_from_cable(
         &self,
         cable: &str,
@@ -256,8 +257,8 @@ impl Fabric {
         Ok(vec![here.map_or_else(outward, |(_, way)| way.clone())])
     }
 
-    /// What becomes of a frame that another host sent; `network` is the first half of its id. It never goes on
-    /// to a third host.
+    /// Validates and routes a frame from another host. `network` is the first half of the network
+    /// id. The frame is never forwarded to a third host.
     pub fn forward_from_host(
         &self,
         host: &SwitchAddress,
@@ -344,12 +345,12 @@ impl Fabric {
         Some((self.network(network)?, note))
     }
 
-    /// What is enforced at a NIC here.
+    /// Returns the policy of a local NIC.
     pub fn gate(&self, cable: &str, slot: u8) -> Option<&NicPolicy> {
         self.gates.get(cable)?.get(&slot)
     }
 
-    /// Which guest of a network sent an IP packet.
+    /// Returns the IPv4 address of the guest that sent an IPv4 or IPv6 packet.
     pub fn sender(&self, network: NetworkId, packet: &[u8]) -> Result<Ipv4Addr, DropReason> {
         if packet.first().is_none_or(|first| first >> 4 != 6) {
             return frames::source(packet);
@@ -358,7 +359,8 @@ impl Fabric {
         neighbours::source6(network, packet)
     }
 
-    /// The machine with this NIC among those that are at home on network `number`.
+    /// Returns the NIC socket id of the VM that has home network `number` and a NIC with this slot
+    /// and MAC.
     pub fn machine(&self, number: u32, slot: u8, mac: [u8; 6]) -> Option<&str> {
         self.speakers.get(&(number, slot, mac))?.as_deref()
     }
@@ -369,7 +371,8 @@ impl Fabric {
         home(&self.state, cable)
     }
 
-    /// As the directory has it, or as the order of the machine had it before the directory came.
+    /// Returns the NIC's network from the directory, or from the node's assignment until the
+    /// directory has it.
     pub fn network_of<'a>(&'a self, nic: &'a Nic) -> Option<&'a Network> {
         network_of(&self.state, nic)
     }
@@ -380,7 +383,7 @@ impl Fabric {
         self.ends.get(&(network, to)).map(|end| (end.way.clone(), end.mac))
     }
 
-    /// By MAC: one, or all for a group's.
+    /// Returns the route to a unicast MAC, or the routes to all members for a group MAC.
     fn receivers(&self, network: NetworkId, to: [u8; 6]) -> Vec<FrameRoute> {
         if is_group(to) {
             return self.members.get(&network).into_iter().flatten().cloned().collect();
@@ -390,7 +393,7 @@ impl Fabric {
         end.map(|end| end.way.clone()).into_iter().collect()
     }
 
-    /// The answer to a NIC's ARP.
+    /// Builds the reply to a NIC's ARP request.
     fn resolve(&self, nic: &Nic, packet: &[u8]) -> Result<Vec<u8>, DropReason> {
         let wanted = frames::asked(nic, packet)?;
         let mac = self.mac_of(nic, wanted).ok_or(DropReason::Receiver)?;
@@ -422,20 +425,20 @@ impl FrameRoute {
 }
 
 impl AcceptedFrame {
-    /// It goes to all who are on the network.
+    /// Whether the frame is forwarded as a broadcast or multicast.
     pub fn is_for_all(&self) -> bool {
         let answered = self.ways.iter().any(|way| matches!(way, FrameRoute::Back(_)));
         !answered && self.frame.first_chunk::<6>().is_some_and(|to| is_group(*to))
     }
 
-    /// The gateway of a host sent it.
+    /// Whether the gateway of any host sent the frame.
     pub fn is_of_gateway(&self) -> bool {
         self.frame.get(6..12) == Some(GATEWAY_MAC.as_slice())
     }
 }
 
 impl DropReason {
-    /// As metrics call it: one of [`berth_metrics::node::SWITCH_LOSSES`].
+    /// The metric label of this reason, from [`berth_metrics::node::SWITCH_LOSSES`].
     pub fn name(self) -> &'static str {
         match self {
             DropReason::Unplugged => "unplugged",
@@ -473,7 +476,7 @@ fn accepted_frame(
     }
 }
 
-/// Broadcast and multicast.
+/// Whether `mac` is a broadcast or multicast address.
 fn is_group(mac: [u8; 6]) -> bool {
     mac[0] & 1 == 1
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 const ANSWERS_MAX: usize = 10_000;
-/// Longer questions and answers are rare, and not worth their room.
+/// Size limit of a cached query or response. Larger messages are rare and not worth the memory.
 const BYTES_MAX: usize = 4096;
 
 /// The cache key: the query without its message id, and the servers it goes to.
@@ -18,13 +18,11 @@ pub struct DnsCacheKey {
     query: Vec<u8>,
 }
 
-/// The DNS response cache.
 #[derive(Default)]
 pub struct DnsCache {
     answers: BTreeMap<DnsCacheKey, CachedResponse>,
 }
 
-/// One cached response.
 struct CachedResponse {
     message: Message,
     since: Instant,
@@ -39,7 +37,7 @@ impl DnsCacheKey {
 }
 
 impl DnsCache {
-    /// With what is left of its time.
+    /// Returns the cached response, with its TTLs reduced by its age.
     pub fn find(&self, question: &DnsCacheKey) -> Option<Vec<u8>> {
         let kept = self.answers.get(question).filter(|kept| kept.until > Instant::now())?;
         let age = u32::try_from(kept.since.elapsed().as_secs()).unwrap_or(u32::MAX);
@@ -62,7 +60,7 @@ impl DnsCache {
             self.answers.retain(|_, kept| kept.until > now);
         }
         if self.answers.len() >= ANSWERS_MAX {
-            // Cheaper than to know which of them is needed least, and the servers know them all.
+            // Clearing the cache is cheaper than LRU tracking, and the servers can answer again.
             self.answers.clear();
         }
         let until = now + Duration::from_secs(ttl.into());
@@ -70,7 +68,7 @@ impl DnsCache {
     }
 }
 
-/// The least of all records; `None` for what is not to be kept.
+/// Returns the smallest TTL of the message's records, or `None` if it must not be cached.
 fn ttl(message: &Message) -> Option<u32> {
     let definite =
         matches!(message.metadata.response_code, ResponseCode::NoError | ResponseCode::NXDomain);
@@ -78,7 +76,7 @@ fn ttl(message: &Message) -> Option<u32> {
         return None;
     }
     let records = message.answers.iter().chain(&message.authorities).chain(&message.additionals);
-    // How long "there is none" holds stands in the record about the zone.
+    // The SOA record's minimum field limits the TTL of a negative response.
     let ttl = |record: &Record| {
         if let RData::SOA(zone) = &record.data { record.ttl.min(zone.minimum) } else { record.ttl }
     };

@@ -16,19 +16,18 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::timeout;
 
-/// How often each server is asked.
+/// Attempts per name server.
 const ROUNDS: usize = 2;
-/// Questions under way, each with a socket: of one container VM, and of all.
+/// Limits on pending queries, per container VM and in total. Each query holds a socket.
 const PENDING_EACH: usize = 64;
 const PENDING_ALL: usize = 512;
-/// As the resolver of libc.
+/// Maximum number of name servers to use, as in libc's resolver.
 const SERVERS_MAX: usize = 3;
 
-/// The DNS forwarder.
 pub struct DnsForwarder {
     resolv_conf: PathBuf,
     port: u16,
-    /// For one server, once.
+    /// Timeout for one attempt on one server.
     patience: Duration,
     kept: Mutex<DnsCache>,
     pending: Mutex<BTreeMap<String, usize>>,
@@ -40,7 +39,8 @@ impl DnsForwarder {
         DnsForwarder { resolv_conf, port, patience, kept, pending }
     }
 
-    /// Asks `servers`, or the host's own if there are none. `None` if nobody answers.
+    /// Forwards `query` to `servers`, or to the host's name servers if the list is empty. Returns
+    /// `None` if no server responds or too many queries are pending.
     pub async fn ask(
         &self,
         cable: &str,
@@ -49,7 +49,7 @@ impl DnsForwarder {
         stream: bool,
     ) -> Option<Vec<u8>> {
         if servers.is_empty() {
-            // Read each time: it is short, and others write it whenever they like.
+            // Reread `resolv.conf` for each query: it is short and may change at any time.
             servers = name_servers(&std::fs::read_to_string(&self.resolv_conf).unwrap_or_default());
         }
         servers.truncate(SERVERS_MAX);
@@ -68,7 +68,8 @@ impl DnsForwarder {
         Some(answer)
     }
 
-    /// A server that cannot help has its answer passed on only if no other can.
+    /// Tries the servers in order. An error response such as SERVFAIL is returned only if no server
+    /// gives a definite answer.
     async fn ask_all(&self, servers: &[IpAddr], query: &[u8], stream: bool) -> Option<Vec<u8>> {
         let mut helpless = None;
         for server in std::iter::repeat_n(servers, ROUNDS).flatten() {
@@ -146,14 +147,14 @@ fn helps(answer: &[u8]) -> bool {
     })
 }
 
-/// The head of a message and its first question: the rest is for the guest to understand.
+/// Parses only the header and first question of a DNS message. The guest parses the rest.
 fn opening(message: &[u8]) -> Option<(Header, Query)> {
     let mut decoder = BinDecoder::new(message);
     let head = Header::read(&mut decoder).ok()?;
     Some((head, Query::read(&mut decoder).ok()?))
 }
 
-/// Those of a `resolv.conf`; without any it is the host itself, as for libc.
+/// Parses the name servers in a `resolv.conf`. Defaults to localhost, as libc does.
 fn name_servers(text: &str) -> Vec<IpAddr> {
     let server = |line: &str| {
         let mut words = line.split_whitespace();

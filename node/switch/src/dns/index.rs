@@ -28,7 +28,8 @@ impl NameIndex {
         NameIndex { state, networks: Mutex::default(), reach: OnceLock::new() }
     }
 
-    /// Of all who have this name, in lower case.
+    /// Returns the addresses of all containers on `network` named `name`, which must be in lower
+    /// case.
     pub fn find(&self, network: NetworkId, name: &str) -> Vec<Ipv4Addr> {
         self.members(network).named.get(name).cloned().unwrap_or_default()
     }
@@ -37,7 +38,7 @@ impl NameIndex {
         self.members(network).of_containers.get(&container).cloned().unwrap_or_default()
     }
 
-    /// Whom guests reach.
+    /// The policy that decides which addresses guests may reach.
     pub fn reach(&self) -> &EgressPolicy {
         self.reach.get_or_init(|| EgressPolicy::new(&self.state, false))
     }
@@ -57,7 +58,7 @@ impl NetworkMembers {
             members.of_containers.entry(neighbour.container).or_default().push(address);
             for name in &neighbour.names {
                 let named = members.named.entry(name.clone()).or_default();
-                // It may have the same name twice.
+                // A container may list the same name twice.
                 if named.last() != Some(&address) {
                     named.push(address);
                 }

@@ -31,17 +31,16 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use visible_names::VisibleNames;
 
-/// Seconds that a guest may remember a neighbour.
+/// TTL of DNS records for neighbouring containers, in seconds.
 const TTL: u32 = 5;
-/// Of an answer by UDP, whatever the guest would take: it must fit one frame.
+/// Size limit of a UDP response, even if the guest accepts more: it must fit in one frame.
 const DATAGRAM_MAX: u16 = 1232;
 
-/// The switch's DNS server.
 pub struct DnsServer {
     outside: DnsForwarder,
-    /// Of the state that was last asked about.
+    /// Name index of the network state that the latest query used.
     index: Mutex<Option<Arc<NameIndex>>>,
-    /// Which address of several comes first.
+    /// Round-robin counter that selects the first address of a response.
     turn: AtomicUsize,
 }
 
@@ -54,7 +53,8 @@ impl DnsServer {
         Arc::new(DnsServer { outside, index: Mutex::default(), turn: AtomicUsize::new(0) })
     }
 
-    /// Answers one DNS message of the container behind `cable`. `stream`: it came by TCP, and may be long.
+    /// Answers one DNS message from the container on NIC socket `socket_id`. If `over_tcp`, the
+    /// response is not limited to the size of a datagram.
     pub async fn answer(
         &self,
         state: &Arc<NetworkState>,
@@ -80,7 +80,7 @@ impl DnsServer {
         };
         match found {
             Some(answer) if answer.len() <= usize::from(room) => Some(answer),
-            // The guest comes back by TCP.
+            // Truncate the response, so that the guest retries over TCP.
             Some(answer) => encode(&Message::from_vec(&answer).ok()?.truncate(), room),
             None => encode(&reply(&asked, ResponseCode::ServFail, Vec::new()), room),
         }
@@ -118,7 +118,7 @@ impl DnsServer {
             return None;
         }
         let wants = |kind| [kind, RecordType::ANY].contains(&question.query_type);
-        // Resolvers ask for both kinds at once, and that is one turn.
+        // Resolvers query A and AAAA together, so only A queries advance the rotation.
         let turn = self.turn.fetch_add(usize::from(wants(RecordType::A)), Ordering::Relaxed);
         let first = turn % addresses.len();
         addresses.rotate_left(first);
@@ -130,7 +130,8 @@ impl DnsServer {
     }
 }
 
-/// The question, or what to say instead of an answer. `None`: silence, for it is no question at all.
+/// Parses a DNS query. Returns the error response for an invalid or unsupported query, and `None`
+/// for input that is not a query and must be ignored.
 fn read(query: &[u8]) -> Option<Result<Message, Message>> {
     let head = Header::read(&mut BinDecoder::new(query)).ok()?.metadata;
     if head.message_type == MessageType::Response {
@@ -162,7 +163,8 @@ fn reply(asked: &Message, code: ResponseCode, answers: Vec<Record>) -> Message {
     reply
 }
 
-/// What does not fit is left out, and the message says that it is cut.
+/// Encodes a DNS message. Records beyond `max_size` bytes are omitted, and the truncation flag is
+/// set.
 fn encode(message: &Message, room: u16) -> Option<Vec<u8>> {
     let mut bytes = Vec::new();
     let mut encoder = BinEncoder::new(&mut bytes);
@@ -171,7 +173,7 @@ fn encode(message: &Message, room: u16) -> Option<Vec<u8>> {
     Some(bytes)
 }
 
-/// `web.front`, in lower case and without the last dot.
+/// Formats a DNS name in lower case and without the trailing dot, such as `web.front`.
 fn text(name: &Name) -> String {
     let labels: Vec<_> = name.iter().map(String::from_utf8_lossy).collect();
     labels.join(".").to_lowercase()

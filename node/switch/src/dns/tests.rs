@@ -1,4 +1,4 @@
-//! Each rule about names, against name servers of the test's own.
+//! Tests of name resolution, with mock upstream name servers.
 
 use super::*;
 use berth_model::network::{Directory, LinkTarget, Neighbour};
@@ -63,8 +63,8 @@ fn nic(network: NetworkId, links: Vec<(String, LinkTarget)>) -> Nic {
     }
 }
 
-/// `web` twice and `db` on front, `db` on back, one without a name on the default network, `secret` where
-/// nobody else is.
+/// A network state with two `web` containers and `db` on `front`, another `db` on `back`, an
+/// unnamed container on the default network, and `secret` alone on `hidden`.
 fn state() -> NetworkState {
     let at = SwitchAddress { address: ([127, 0, 0, 1], 7950).into(), key: [0; 32] };
     let neighbour = |number: u8, names: &[&str]| Neighbour {
@@ -117,7 +117,7 @@ fn query(name: &str, kind: RecordType) -> Vec<u8> {
     message.to_vec().unwrap()
 }
 
-/// Nobody answers at the outside.
+/// A DNS server whose forwarded queries always fail.
 fn alone() -> Arc<DnsServer> {
     DnsServer::asking(DnsForwarder::new("/no/such/file".into(), 1, Duration::from_millis(1)))
 }
@@ -174,7 +174,7 @@ async fn a_known_name_has_nothing_but_addresses_and_an_address_has_a_name() {
     let names = alone();
     for (name, kind, expected) in [
         ("db.", RecordType::AAAA, &["fd00:1::ac12:104"][..]),
-        // On a network without IPv6.
+        // The network `back` has no IPv6.
         ("db.back.", RecordType::AAAA, &[]),
         ("db.", RecordType::MX, &[]),
         ("db.front.", RecordType::ANY, &["172.18.1.4", "fd00:1::ac12:104"]),
@@ -214,7 +214,7 @@ fn a_name_is_found_among_many_and_a_new_state_is_heard_of() {
     let before = Arc::new(state.clone());
     state.directory.neighbours.clear();
     let after = Arc::new(state);
-    // Looked through for each of them, this takes minutes.
+    // With a linear search per query, this loop would take minutes.
     for number in 0..50_000_u32 {
         let found = names.index(&before).find(FRONT, &format!("n{number}"));
         assert_eq!(found, [Ipv4Addr::from_bits(Ipv4Addr::new(172, 20, 0, 0).to_bits() + number)]);
@@ -267,7 +267,7 @@ fn servers_that_only_the_guest_reaches_are_not_asked_by_its_host() {
         ("127.0.0.1", None),
         ("172.18.1.4 192.0.2.53", None),
         ("192.0.2.53 172.18.1.4 192.0.2.54", Some("192.0.2.53")),
-        // These are the gateway itself.
+        // Both addresses belong to the gateway.
         ("172.18.1.1 fd00:1::ac12:101", Some("")),
         ("127.0.0.11 192.0.2.53", Some("192.0.2.53")),
     ] {
@@ -306,7 +306,8 @@ fn a_link_by_name_leads_to_whoever_has_the_name_on_that_network_now() {
     assert_eq!(found(&state), [second]);
 }
 
-/// A server at 127.0.0.1, and names that ask `servers` on its port.
+/// Binds a mock upstream socket on 127.0.0.1, and creates a DNS server that forwards to `servers`
+/// on that socket's port.
 async fn outside(
     servers: &str,
     patience: Duration,
@@ -320,7 +321,7 @@ async fn outside(
     (server, names, file)
 }
 
-/// Reads one question; its answer is `192.0.2.80` for a minute.
+/// Receives one query. Returns its sender and a response of `192.0.2.80` with a TTL of 60 s.
 async fn asked(server: &UdpSocket) -> (std::net::SocketAddr, Message) {
     let mut room = [0; 512];
     let (length, from) = server.recv_from(&mut room).await.unwrap();
@@ -349,7 +350,7 @@ async fn answers_to_other_questions_are_passed_over_and_the_right_one_is_kept() 
     let expected = (ResponseCode::NoError, vec!["192.0.2.80".to_owned()]);
     let query = query("example.com.", RecordType::A);
     for number in [1, 2] {
-        // The server is gone when it is asked for the second time.
+        // The upstream server responds only once, so the second answer must come from the cache.
         let mut query = query.clone();
         query[..2].copy_from_slice(&[number; 2]);
         let answer = names.answer(&Arc::new(state()), "front", &query, false).await.unwrap();
@@ -382,7 +383,7 @@ async fn a_silent_server_is_passed_over() {
 async fn a_cut_answer_is_asked_for_again_by_tcp() {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     let (server, names, _resolv_conf, listener) = loop {
-        // A port that is free for UDP may be another test's for TCP.
+        // Another test may be using the same port number for TCP.
         let (server, names, file) = outside("127.0.0.1", berth_node_base::testing::DEADLINE).await;
         if let Ok(listener) = tokio::net::TcpListener::bind(server.local_addr().unwrap()).await {
             break (server, names, file, listener);

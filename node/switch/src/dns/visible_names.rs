@@ -8,14 +8,14 @@ use berth_model::network::{LinkTarget, NameServers, Subnet6};
 use berth_model::{Network, Nic};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// The directory as seen by the container behind `cable`.
+/// The directory as seen by the container on `nic_socket`.
 #[derive(Clone, Copy)]
 pub struct VisibleNames<'a> {
     pub index: &'a NameIndex,
     pub cable: &'a NicSocketSpec,
 }
 
-/// Of one neighbour.
+/// The addresses of one neighbouring container.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Addresses {
     pub ipv4: Ipv4Addr,
@@ -23,8 +23,8 @@ pub struct Addresses {
 }
 
 impl<'a> VisibleNames<'a> {
-    /// Of `web` or `web.<network>`, in lower case: what it calls others itself wins over their
-    /// names.
+    /// Resolves a lower-case name such as `web` or `web.<network>`. The container's link aliases
+    /// take precedence over neighbour names.
     pub fn addresses(self, name: &str) -> Vec<Addresses> {
         let mut linked = Vec::new();
         for nic in &self.cable.nics {
@@ -53,7 +53,7 @@ impl<'a> VisibleNames<'a> {
         named
     }
 
-    /// `web.<network>` of who has `address`.
+    /// Reverse lookup: returns the name of the neighbour at `address`, as `<name>.<network>`.
     pub fn name(self, address: IpAddr) -> Option<String> {
         self.named_networks().find_map(|(nic, network)| {
             let address = match address {
@@ -66,7 +66,8 @@ impl<'a> VisibleNames<'a> {
         })
     }
 
-    /// On the default network nobody has a name, as with Docker.
+    /// The attached networks on which names resolve. As in Docker, this excludes the default
+    /// network.
     fn named_networks(self) -> impl Iterator<Item = (&'a Nic, &'a Network)> {
         let state = &self.index.state;
         let nics = self.cable.nics.iter();
@@ -80,12 +81,12 @@ fn addresses(there: Vec<Ipv4Addr>, on: Option<&Network>) -> impl Iterator<Item =
     there.into_iter().map(move |ipv4| Addresses { ipv4, ipv6: subnet.map(|it| it.of(ipv4)) })
 }
 
-/// Whom to ask about the outside: empty for the host's own servers, `None` if the container reaches
-/// nothing there, or asks its servers itself. Those that are asked by this host must be such as
-/// guests reach.
+/// Returns the name servers to forward a container's queries to. An empty list selects the host's
+/// servers. `None` means no forwarding: the container has no outside access, or must query its
+/// servers directly. Servers that guests may not reach are excluded.
 pub fn servers(index: &NameIndex, cable: &NicSocketSpec) -> Option<Vec<IpAddr>> {
     let state = &index.state;
-    // A query can carry data to the name server of its zone.
+    // A forwarded query could leak data to the name server of its zone.
     let goes_out = |nic: &Nic| {
         network(state, nic).is_some_and(|on| !on.internal && on.trust_of(nic).goes_out())
     };

@@ -20,15 +20,16 @@ use smoltcp::wire::{
 use std::net::Ipv4Addr;
 
 const TO_ALL: [u8; 6] = [0xff; 6];
-/// Some servers, and who stands before them, drop what is shorter.
+/// Minimum DHCP message size. Some servers and relays drop shorter messages.
 const MESSAGE_MIN: usize = 300;
-/// What servers are to tell: the mask, for some tell nothing without it, and for how long.
+/// DHCP options to request: the subnet mask, which some servers need to see requested, and the
+/// lease time.
 const ASKED: [u8; 2] = [1, 51];
 
 /// One attempt to obtain a lease.
 pub struct DhcpExchange {
     mac: [u8; 6],
-    /// Tells its answers from those to others.
+    /// Distinguishes the replies to this exchange from replies to other clients.
     number: u32,
     wanted: Option<Ipv4Addr>,
     offer: Option<Offer>,
@@ -43,18 +44,18 @@ struct Offer {
 /// The effect of a server's reply on an exchange.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DhcpExchangeEvent {
-    /// There is another question now.
+    /// An offer was accepted, so the next message to send is a Request.
     Offered,
     Leased(Ipv4Addr, GuestLease),
 }
 
 impl DhcpExchange {
-    /// For an interface with this MAC; `number` is drawn for it.
+    /// Starts an exchange for the interface with `mac`. `transaction_id` should be random.
     pub fn new(mac: [u8; 6], number: u32, wanted: Option<Ipv4Addr>) -> DhcpExchange {
         DhcpExchange { mac, number, wanted, offer: None }
     }
 
-    /// The frame to send now, and again while nobody answers.
+    /// Returns the frame to send, and to retransmit until a server replies.
     pub fn question(&self) -> Vec<u8> {
         let offer = self.offer;
         let message = encode(&DhcpRepr {
@@ -64,7 +65,7 @@ impl DhcpExchange {
             },
             transaction_id: self.number,
             secs: 0,
-            // Switches that look for disguises want it to be the frame's sender, too.
+            // Switches with anti-spoofing checks require this to match the frame's source MAC.
             client_hardware_address: EthernetAddress(self.mac),
             client_ip: Ipv4Addr::UNSPECIFIED,
             your_ip: Ipv4Addr::UNSPECIFIED,
@@ -72,10 +73,10 @@ impl DhcpExchange {
             router: None,
             subnet_mask: None,
             relay_agent_ip: Ipv4Addr::UNSPECIFIED,
-            // An answer to the MAC alone may go to the machine, which does not listen yet.
+            // A unicast reply might be delivered to the VM, which is not listening yet.
             broadcast: true,
             requested_ip: offer.map(|offer| offer.address).or(self.wanted),
-            // The same as the guest's when it renews: servers know their clients by it.
+            // Must match the identifier in the guest's renewals, because servers key leases by it.
             client_identifier: Some(EthernetAddress(self.mac)),
             server_identifier: offer.map(|offer| offer.server),
             parameter_request_list: Some(&ASKED),
@@ -91,7 +92,8 @@ impl DhcpExchange {
         framed(&packet, self.mac, TO_ALL)
     }
 
-    /// Takes what [`message`] found; `None` if nothing is to be done about it.
+    /// Processes a DHCP message extracted by [`message`]. Returns `None` if the caller has nothing
+    /// to do.
     pub fn hear(&mut self, message: &[u8]) -> Option<DhcpExchangeEvent> {
         let packet = DhcpPacket::new_checked(message).ok()?;
         let said = DhcpRepr::parse(&packet).ok()?;
@@ -114,8 +116,8 @@ impl DhcpExchange {
             return None;
         }
         if said.message_type == DhcpMessageType::Nak {
-            // From the beginning, with the next question: a server that always refuses is not
-            // asked without pause.
+            // Restart at the next retransmission, so that a server that always refuses does not
+            // cause a busy loop.
             (self.wanted, self.offer) = (None, None);
             return None;
         }
@@ -125,7 +127,7 @@ impl DhcpExchange {
     }
 }
 
-/// What a DHCP server says in this frame, if one says something.
+/// Extracts the DHCP message from a frame, if the frame is a server's reply.
 pub fn message(frame: &[u8]) -> Option<&[u8]> {
     let head = EthernetFrame::new_checked(frame).ok()?;
     if head.ethertype() != EthernetProtocol::Ipv4 {
@@ -146,7 +148,7 @@ fn encode(said: &DhcpRepr<'_>) -> Vec<u8> {
     message
 }
 
-/// An IPv4 packet to everybody.
+/// Builds a broadcast UDP datagram in an IPv4 packet.
 fn datagram(from: Ipv4Addr, ports: UdpRepr, content: &[u8]) -> Vec<u8> {
     let (to, sums) = (Ipv4Addr::BROADCAST, ChecksumCapabilities::default());
     let head = Ipv4Repr {
@@ -172,16 +174,16 @@ fn datagram(from: Ipv4Addr, ports: UdpRepr, content: &[u8]) -> Vec<u8> {
 
 #[cfg(test)]
 pub mod server {
-    //! Who is asked, as far as tests need one.
+    //! A minimal DHCP server for tests.
 
     use super::*;
 
     const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 7, 0, 1);
     const SECONDS: u32 = 600;
-    /// What it gives.
+    /// The lease that the test server grants.
     pub const LEASE: GuestLease = GuestLease { server: ADDRESS, seconds: SECONDS };
 
-    /// The frame of an answer that says `kind`, and gives `address`.
+    /// Builds the reply frame for `request`, with message type `kind` and the assigned `address`.
     pub fn answer(question: &[u8], kind: DhcpMessageType, address: Ipv4Addr) -> Vec<u8> {
         let asked = DhcpPacket::new_checked(asked(question)).unwrap();
         let message = encode(&DhcpRepr {
@@ -197,7 +199,7 @@ pub mod server {
         framed(&datagram(ADDRESS, ports, &message), [2; 6], TO_ALL)
     }
 
-    /// What kind of question it is, and which address it names.
+    /// Returns the message type and the requested address of a client's frame.
     pub fn read(question: &[u8]) -> (DhcpMessageType, Option<Ipv4Addr>) {
         let asked = DhcpPacket::new_checked(asked(question)).unwrap();
         let asked = DhcpRepr::parse(&asked).unwrap();

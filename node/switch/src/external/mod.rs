@@ -30,36 +30,37 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 use tokio::sync::broadcast;
 
-/// What is longer is cut, and then dropped, for it is shorter than it says.
+/// Read buffer size. A longer frame is truncated, and then dropped by the length check.
 const FRAME_MAX: usize = 4096;
-/// Between tries to open a tap, and between looks at who has a lease.
+/// Interval between attempts to open a tap, and between updates of the lease count.
 const PERIOD: Duration = Duration::from_secs(1);
-/// A server may look for a while whether an address is free before it offers it.
+/// Timeout for obtaining a DHCP lease. A server may probe an address for a while before offering
+/// it.
 const LEASE_LIMIT: Duration = Duration::from_secs(10);
-/// Between questions that nobody answers.
+/// Retransmission interval for unanswered DHCP requests.
 const REPEAT: Duration = Duration::from_secs(2);
 /// The capacity of the queue for DHCP replies.
 const ANSWERS: usize = 64;
 
-/// One tap for each network, made by this process or by the operator.
+/// The uplinks to external networks. Each is a tap created by this process or by the operator.
 pub struct Uplinks {
     uplinks: BTreeMap<String, Arc<Uplink>>,
-    /// Others that container VMs here are on.
+    /// Uplinks that local VMs need but that are not configured. Each is logged once.
     missed: Mutex<BTreeSet<String>>,
-    /// They end with it.
+    /// Background tasks, aborted on drop.
     _tasks: Vec<Task>,
 }
 
 struct Uplink {
     name: String,
-    /// While it is open.
+    /// `None` while the tap is not open.
     tap: Mutex<Option<Arc<Trunk>>>,
-    /// What DHCP servers say.
+    /// Publishes the DHCP server replies received on this uplink.
     answers: broadcast::Sender<Vec<u8>>,
 }
 
 impl Uplinks {
-    /// Opens them, now or as soon as it can.
+    /// Starts a task per uplink that opens its tap and retries on failure.
     pub fn open(options: &BTreeMap<String, UplinkOptions>, wires: &Arc<Datapath>) -> Arc<Uplinks> {
         let (mut uplinks, mut tasks) = (BTreeMap::new(), Vec::new());
         for (name, options) in options {
@@ -93,13 +94,13 @@ impl Uplinks {
         }
     }
 
-    /// A frame without a tag. Never waits.
+    /// Sends an untagged frame on `uplink`. Never blocks.
     pub fn send(&self, uplink: &str, frame: &[u8]) -> Result<(), DropReason> {
         self.uplinks.get(uplink).ok_or(DropReason::Receiver)?.send(frame)
     }
 
-    /// Asks the network's DHCP server for an address of this MAC, for at most 10 s; for `wanted`,
-    /// if it had that.
+    /// Requests a DHCP lease for `mac`, preferably of its previous address `wanted`. Times out
+    /// after 10 s.
     pub async fn lease(
         &self,
         uplink: &str,
@@ -110,7 +111,7 @@ impl Uplinks {
         let (exchange, answers) =
             (DhcpExchange::new(mac, rand::random(), wanted), uplink.answers.subscribe());
         let asked = ask(exchange, answers, |question| {
-            // One that finds no way is said again.
+            // A request that cannot be sent is retransmitted later.
             let _ = uplink.send(question);
         });
         tokio::time::timeout(LEASE_LIMIT, asked).await.ok()
@@ -130,7 +131,7 @@ impl Uplink {
             .map_err(|error| if is_full(error) { DropReason::Full } else { DropReason::Receiver })
     }
 
-    /// Opens the tap whenever it is not, and takes what comes out of it.
+    /// Reads frames from the tap, and reopens the tap after any error.
     async fn serve(self: Arc<Self>, options: UplinkOptions, wires: Weak<Datapath>) {
         let mut said = None;
         loop {
@@ -158,7 +159,7 @@ impl Uplink {
         }
     }
 
-    /// `Ok` once nobody takes frames any more.
+    /// Passes frames from the tap to the datapath. Returns `Ok` once the datapath has been dropped.
     async fn read(&self, tap: &Trunk, wires: &Weak<Datapath>) -> io::Result<()> {
         let mut room = vec![0; FRAME_MAX];
         loop {
@@ -170,12 +171,13 @@ impl Uplink {
         }
     }
 
-    /// Answers also go on to the machines: some are for them.
+    /// Copies a DHCP reply to the pending exchanges. The caller still forwards the frame, because
+    /// it may be meant for a guest.
     fn snoop(&self, frame: &[u8]) {
         if self.answers.receiver_count() > 0
             && let Some(message) = dhcp::message(frame)
         {
-            // Who asked may have left just now.
+            // The last exchange may have just ended.
             let _ = self.answers.send(message.to_vec());
         }
     }
@@ -185,7 +187,8 @@ impl Uplink {
     }
 }
 
-/// The tap that leads to the network, a port of its bridge. The error is for people.
+/// Opens the uplink's tap. Unless the operator supplied the tap, attaches it to the network's
+/// bridge. The error is a message for the log.
 async fn open(uplink: &str, options: &UplinkOptions) -> Result<Trunk, String> {
     let text = |error: io::Error| error.to_string();
     if let Some(tap) = &options.tap {
@@ -201,7 +204,7 @@ async fn open(uplink: &str, options: &UplinkOptions) -> Result<Trunk, String> {
     Ok(tap)
 }
 
-/// Speaks with a server until it gives an address.
+/// Runs a DHCP exchange, with retransmissions, until a server grants a lease.
 async fn ask(
     mut exchange: DhcpExchange,
     mut answers: broadcast::Receiver<Vec<u8>>,
@@ -227,15 +230,15 @@ async fn receive_reply(
                     return heard;
                 }
             }
-            // What was missed is said again, for it is asked again.
+            // A missed reply is harmless, because the request is retransmitted.
             Err(broadcast::error::RecvError::Lagged(_)) => {}
             Err(broadcast::error::RecvError::Closed) => std::future::pending().await,
         }
     }
 }
 
-/// Guests renew their addresses themselves, also while no node runs: who has one stands in the
-/// state of the networks.
+/// Periodically updates the lease count from the network state. Guests renew their own leases, even
+/// while no node runs.
 async fn count(wires: Weak<Datapath>) {
     let mut clock = tokio::time::interval(PERIOD);
     loop {
@@ -245,7 +248,7 @@ async fn count(wires: Weak<Datapath>) {
     }
 }
 
-/// How many NICs here have an address of a DHCP server.
+/// Counts the local NICs that have a DHCP-assigned address.
 fn leased(fabric: &Fabric) -> u64 {
     let nics = fabric.state().cables.values().flat_map(|cable| &cable.nics);
     let lent = nics.filter(|nic| {
@@ -260,8 +263,8 @@ pub fn tap_name(uplink: &str) -> String {
     format!("bu{}", digits(uplink))
 }
 
-/// The host's bridge on this network, which an interface gets under a name of ours; `None` where
-/// the operator's tap is all that there is.
+/// The name of the host's bridge on an external network: the configured bridge, or a generated name
+/// if only an interface is configured. `None` if there is only an operator-supplied tap.
 pub fn bridge_of(uplink: &str, options: &UplinkOptions) -> Option<String> {
     let made = || options.interface.as_ref().map(|_| format!("bi{}", digits(uplink)));
     options.bridge.clone().or_else(made)

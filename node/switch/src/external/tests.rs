@@ -14,7 +14,7 @@ use std::cell::Cell;
 const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 7, 0, 9);
 const LAN: &str = "lan";
 
-/// Asks a server that refuses so many times before it gives what it offered.
+/// Obtains a lease from a mock server that sends `refusals` NAKs before its ACK.
 async fn lease_after(refusals: u32) -> (Ipv4Addr, GuestLease) {
     let (uplink, left) = (Uplink::new(LAN), Cell::new(refusals));
     let exchange = DhcpExchange::new(mac_of(ADDRESS), 7, None);

@@ -8,13 +8,13 @@ use smoltcp::wire::{
 };
 use std::net::Ipv4Addr;
 
-/// Where the type of a frame stands, or its tag.
+/// Offset of the EtherType in a frame, or of the VLAN tag if there is one.
 const KIND: usize = 12;
-/// The type of frames with an 802.1Q tag, which has two more bytes.
+/// The EtherType that starts an 802.1Q tag. Two more bytes of tag follow.
 const TAGGED: [u8; 2] = [0x81, 0x00];
 const TAG_BYTES: usize = 4;
 
-/// Takes the tag out of a frame; 0 for one that has none.
+/// Removes the VLAN tag from a frame and returns the VLAN id, or 0 for an untagged frame.
 pub fn untag(frame: &mut Vec<u8>) -> Result<u16, DropReason> {
     if frame.get(KIND..KIND + 2) != Some(TAGGED.as_slice()) {
         return Ok(0);
@@ -23,14 +23,14 @@ pub fn untag(frame: &mut Vec<u8>) -> Result<u16, DropReason> {
         return Err(DropReason::Malformed);
     };
     frame.drain(KIND..KIND + TAG_BYTES);
-    // The other bits are priorities.
+    // The low 12 bits are the VLAN id. The other bits encode the priority.
     match u16::from_be_bytes([high, low]) & 0x0fff {
         0 => Err(DropReason::Tag),
         tag => Ok(tag),
     }
 }
 
-/// The NIC that a machine's frame is of, which its tag says; 0 for one that has none.
+/// Returns the NIC slot in the VLAN tag of a VM's frame, or 0 for an untagged frame.
 pub fn slot(frame: &[u8]) -> u8 {
     match frame.get(KIND..KIND + TAG_BYTES) {
         Some(&[first, second, _, slot]) if [first, second] == TAGGED => slot,
@@ -46,7 +46,7 @@ pub fn tagged(frame: &[u8], slot: u8) -> Vec<u8> {
     [addresses, &TAGGED, &[0, slot], rest].concat()
 }
 
-/// A frame around an IP packet.
+/// Wraps an IP packet in an Ethernet frame.
 pub fn framed(packet: &[u8], from: [u8; 6], to: [u8; 6]) -> Vec<u8> {
     let is_ipv6 = packet.first().is_some_and(|first| first >> 4 == 6);
     let kind = if is_ipv6 { EthernetProtocol::Ipv6 } else { EthernetProtocol::Ipv4 };
@@ -59,7 +59,7 @@ pub fn framed(packet: &[u8], from: [u8; 6], to: [u8; 6]) -> Vec<u8> {
     bytes
 }
 
-/// The IP packet in a frame, without what fills up short frames.
+/// Returns the IP packet in a frame, without Ethernet padding.
 pub fn packet(frame: &[u8]) -> Option<&[u8]> {
     let frame = EthernetFrame::new_checked(frame).ok()?;
     let payload = frame.payload();
@@ -71,14 +71,14 @@ pub fn packet(frame: &[u8]) -> Option<&[u8]> {
     payload.get(..length)
 }
 
-/// What is behind the head of a frame from `from`, if that is of this type.
+/// Returns the frame's payload if its EtherType is `kind` and its source MAC is `from`.
 pub fn said_as(kind: EthernetProtocol, from: [u8; 6], frame: &[u8]) -> Option<&[u8]> {
     let frame = EthernetFrame::new_checked(frame).ok()?;
     let is_such = frame.ethertype() == kind && frame.src_addr().0 == from;
     is_such.then(|| frame.payload())
 }
 
-/// Who sent an IPv4 packet.
+/// Returns the source address of an IPv4 packet.
 pub fn source(packet: &[u8]) -> Result<Ipv4Addr, DropReason> {
     match Ipv4Packet::new_checked(packet) {
         Ok(packet) if packet.version() == 4 && packet.header_len() >= 20 => Ok(packet.src_addr()),
@@ -86,7 +86,7 @@ pub fn source(packet: &[u8]) -> Result<Ipv4Addr, DropReason> {
     }
 }
 
-/// Whose MAC a NIC asks for by ARP.
+/// Returns the target address of a NIC's ARP request.
 pub fn asked(nic: &Nic, packet: &[u8]) -> Result<Ipv4Addr, DropReason> {
     match said(nic, packet)? {
         (ArpOperation::Request, wanted) if wanted != nic.address => Ok(wanted),
@@ -96,7 +96,8 @@ pub fn asked(nic: &Nic, packet: &[u8]) -> Result<Ipv4Addr, DropReason> {
     }
 }
 
-/// What a NIC says by ARP, and to whom. It speaks for itself, or it is not heard.
+/// Parses a NIC's ARP packet into its operation and target address. Rejects a sender MAC or address
+/// that does not belong to the NIC.
 pub fn said(nic: &Nic, packet: &[u8]) -> Result<(ArpOperation, Ipv4Addr), DropReason> {
     let packet = ArpPacket::new_checked(packet).map_err(|_| DropReason::Malformed)?;
     let Ok(ArpRepr::EthernetIpv4 {
@@ -112,14 +113,15 @@ pub fn said(nic: &Nic, packet: &[u8]) -> Result<(ArpOperation, Ipv4Addr), DropRe
     if source_hardware_addr.0 != nic.mac {
         return Err(DropReason::Mac);
     }
-    // Also a probe, which comes from 0.0.0.0: nobody else has its address, and no answer says so.
+    // This also drops ARP probes from 0.0.0.0. Addresses are unique, so silence is the correct
+    // answer.
     if source_protocol_addr != nic.address {
         return Err(DropReason::Address);
     }
     Ok((operation, target_protocol_addr))
 }
 
-/// The answer to a NIC's question: `address` has `mac`.
+/// Builds an ARP reply to `nic` that maps `address` to `mac`.
 pub fn answer(nic: &Nic, address: Ipv4Addr, mac: [u8; 6]) -> Vec<u8> {
     let said = ArpRepr::EthernetIpv4 {
         operation: ArpOperation::Reply,

@@ -14,11 +14,11 @@ const UDP: u8 = 17;
 const ICMP: u8 = 1;
 pub const ICMPV6: u8 = 58;
 const FRAGMENT: u8 = 44;
-/// Where TCP has its flags, and those that open a connection and answer.
+/// Offset of the flags in the TCP header, followed by the flag bits.
 const FLAGS: usize = 13;
 const SYN: u8 = 0x02;
 const ACK: u8 = 0x10;
-/// Where each has its checksum.
+/// Offsets of the checksum in the TCP and UDP headers.
 const TCP_CHECKSUM: usize = 16;
 const UDP_CHECKSUM: usize = 6;
 
@@ -28,27 +28,28 @@ pub struct IpHeader {
     pub from: IpAddr,
     pub to: IpAddr,
     pub kind: PacketKind,
-    /// Where what follows the IP head begins.
+    /// Offset of the IP payload.
     start: usize,
 }
 
 /// The role of a packet in its connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PacketKind {
-    /// `call`: the first packet of a connection; never with UDP.
+    /// A TCP or UDP packet. `is_syn` marks the first packet of a TCP connection and is always false
+    /// for UDP.
     Ports {
         protocol: Protocol,
         from: u16,
         to: u16,
         call: bool,
     },
-    /// A question for an echo.
+    /// An ICMP echo request.
     Ping,
-    /// Echoes, and what went wrong on the way.
+    /// An ICMP echo reply or error message.
     Notice,
-    /// Who has which MAC, who is a router: IPv6 says it in packets.
+    /// An IPv6 neighbour or router discovery message.
     Discovery,
-    /// A later fragment, which says no more.
+    /// A non-initial fragment, which has no transport header.
     Rest,
     Other,
 }
@@ -71,7 +72,7 @@ impl IpHeader {
         Some(IpHeader { from, to, kind, start })
     }
 
-    /// Another port, and the checksum that goes with it: RFC 1624.
+    /// Rewrites the source or destination port and updates the checksum as in RFC 1624.
     pub fn renumber(&self, packet: &mut [u8], end: PacketEnd, port: u16) {
         let PacketKind::Ports { protocol, from, to, .. } = self.kind else { return };
         let (old, at) = match end {
@@ -88,7 +89,7 @@ impl IpHeader {
         };
         let Some(place) = rest.get_mut(at..at + 2) else { return };
         let before = u16::from_be_bytes([place[0], place[1]]);
-        // A datagram may have none.
+        // A zero UDP checksum means that the datagram has no checksum.
         if protocol == Protocol::Udp && before == 0 {
             return;
         }
@@ -137,7 +138,8 @@ fn ipv6(packet: &[u8]) -> Option<IpFields> {
     Some((from, to, fragment[0], IPV6_BYTES + FRAGMENT_BYTES, offset != 0))
 }
 
-/// `None`: too short for what it says to be, so that nothing passes by being cut.
+/// Classifies an IP payload. Returns `None` if its header is truncated, so that truncation cannot
+/// bypass the filter.
 fn kind(protocol: u8, rest: &[u8]) -> Option<PacketKind> {
     let ports = |protocol: Protocol, call: bool| {
         let &[a, b, c, d] = rest.first_chunk::<4>()?;
@@ -198,7 +200,7 @@ mod tests {
         let mut answer = call.clone();
         answer[33] |= ACK;
         assert_eq!(IpHeader::read(&answer).unwrap().kind, kind(false));
-        // A later fragment has no such head, whatever its bytes say.
+        // A non-initial fragment has no TCP header, regardless of its payload.
         answer[7] = 1;
         assert_eq!(IpHeader::read(&answer).unwrap().kind, PacketKind::Rest);
         assert_eq!(IpHeader::read(&packet(IpProtocol::Icmp, &[8])).unwrap().kind, PacketKind::Ping);

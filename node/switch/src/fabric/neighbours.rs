@@ -14,17 +14,18 @@ use smoltcp::wire::{
 };
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// Where a packet says what follows its head; where a solicitation has its type, and the address
-/// that it asks for.
+/// Offsets of the IPv6 next header field, the ICMPv6 type and the target address of a neighbour
+/// solicitation.
 const NEXT: usize = 6;
 const KIND: usize = 40;
 const TARGET: usize = 48;
 const SOLICITATION: u8 = 135;
-/// What came over a router has less.
+/// The hop limit that neighbour discovery requires. A packet that crossed a router has a lower
+/// value.
 const HOP_LIMIT: u8 = 255;
 
-/// Whose packet it is, if it is one that others may get. What tells of neighbours and routers is
-/// none, nor what could hide it.
+/// Returns the IPv4 address of an IPv6 packet's sender. Rejects discovery messages, and extension
+/// headers that could hide them.
 pub fn source6(network: &Network, packet: &[u8]) -> Result<Ipv4Addr, DropReason> {
     let subnet = network.subnet6.ok_or(DropReason::Receiver)?;
     let head = IpHeader::read(packet).ok_or(DropReason::Malformed)?;
@@ -38,12 +39,12 @@ pub fn source6(network: &Network, packet: &[u8]) -> Result<Ipv4Addr, DropReason>
     }
 }
 
-/// Whether a packet tells of neighbours and routers, or asks.
+/// Whether an IPv6 packet is a neighbour or router discovery message.
 pub fn is_discovery(packet: &[u8]) -> bool {
     IpHeader::read(packet).is_some_and(|head| head.kind == PacketKind::Discovery)
 }
 
-/// The answer to a NIC's neighbour solicitation, as it goes back there.
+/// Builds the reply to a NIC's neighbour solicitation, as a frame tagged for that NIC.
 pub fn answer6(
     nic: &Nic,
     network: &Network,
@@ -60,8 +61,8 @@ pub fn answer6(
     if head.hop_limit() != HOP_LIMIT {
         return Err(DropReason::Malformed);
     }
-    // Also the search for another with its own address, which comes from `::`: there is none, and
-    // no answer says so.
+    // This also drops duplicate address detection from `::`. Addresses are unique, so silence is
+    // the correct answer.
     let asker = head.src_addr();
     if subnet.whose(asker) != Some(nic.address) && !asker.is_unicast_link_local() {
         return Err(DropReason::Address);
@@ -102,7 +103,7 @@ mod tests {
         network().subnet6.unwrap().of(address(last))
     }
 
-    /// A solicitation, and its type.
+    /// Builds a packet in the format of a neighbour solicitation, with ICMPv6 type `kind`.
     fn ask(from: Ipv6Addr, target: Ipv6Addr, kind: u8) -> Vec<u8> {
         let group = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00, 1);
         let mut packet = vec![0x60, 0, 0, 0, 0, 24, 58, HOP_LIMIT];
@@ -123,7 +124,7 @@ mod tests {
         for from in [of(2), link_local] {
             let answer = answer(&ask(from, of(7), SOLICITATION)).unwrap();
             assert_eq!(answer[..12], [nic.mac, mac_of(address(7))].concat());
-            // Behind the tag of slot 3.
+            // The VLAN tag of slot 3 precedes the EtherType.
             assert_eq!(answer[12..18], [0x81, 0, 0, 3, 0x86, 0xdd]);
             let packet = Ipv6Packet::new_checked(&answer[18..]).unwrap();
             assert_eq!((packet.src_addr(), packet.dst_addr()), (of(7), from));
@@ -153,7 +154,7 @@ mod tests {
         assert_eq!(sent(of(2), 6), Ok(address(2)));
         assert_eq!(sent("fe80::1".parse().unwrap(), 6), Err(DropReason::Address));
         assert_eq!(sent(of(2), 58), Err(DropReason::Receiver));
-        // Options before the head of ICMP.
+        // A destination options header could hide an ICMPv6 header.
         assert_eq!(sent(of(2), 60), Err(DropReason::Receiver));
         assert_eq!(source6(&told(1, None), &ask(of(2), of(7), 128)), Err(DropReason::Receiver));
     }

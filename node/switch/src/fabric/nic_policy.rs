@@ -17,9 +17,9 @@ use std::net::{IpAddr, Ipv4Addr};
 pub struct NicPolicy {
     pub nic: (NetworkId, Ipv4Addr),
     pub trust: Trust,
-    /// Ports of its address that are published, and the container's behind them.
+    /// Maps each published port on the NIC's address to its container port.
     pub doors: BTreeMap<(Protocol, u16), u16>,
-    /// The other way round, where the two differ.
+    /// Maps container ports to published ports, where the two numbers differ.
     behind: BTreeMap<(Protocol, u16), u16>,
     pub rates: Rates,
     pub mtu: u16,
@@ -27,7 +27,7 @@ pub struct NicPolicy {
     pub lent: bool,
     /// The uplink, if the NIC is on an external network.
     pub uplink: Option<String>,
-    /// That of a network of ours.
+    /// The gateway's addresses. Empty on an external network.
     gateways: Vec<IpAddr>,
     subnet: Option<Subnet>,
 }
@@ -35,7 +35,7 @@ pub struct NicPolicy {
 /// The kind of peer at the other end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PeerKind {
-    /// Another on the same network.
+    /// Another member of the same network.
     Peer,
     /// The network's gateway itself.
     Gateway,
@@ -82,25 +82,27 @@ impl NicPolicy {
         networks.iter().map(gate).collect()
     }
 
-    /// Nothing has to be looked at.
+    /// Whether the NIC's frames can bypass the packet filter.
     pub fn is_open(&self) -> bool {
         self.trust == Trust::Open && !self.renumbers()
     }
 
-    /// Whether a door has another number than the container's port behind it.
+    /// Whether any published port differs from its container port.
     pub fn renumbers(&self) -> bool {
         !self.behind.is_empty()
     }
 
-    /// Which door leads to this port of the container under another number.
+    /// Returns the published port for a container port, if the two numbers differ.
     pub fn door_of(&self, protocol: Protocol, port: u16) -> Option<u16> {
         self.behind.get(&(protocol, port)).copied()
     }
 
-    /// Who `other` is; `by_gateway`: our gateway's MAC stands beside the address.
+    /// Classifies the remote address `other`. `by_gateway` is true if the frame has the gateway's
+    /// MAC on the remote side.
     pub fn whence(&self, other: IpAddr, by_gateway: bool) -> PeerKind {
         if self.uplink.is_some() {
-            // There all others are the outside, but where only those on the network may speak.
+            // On an external network, every address counts as outside, except for the subnet at
+            // trust level `peers`.
             let is_fellow = self.trust == Trust::Peers && self.is_there(other);
             return if is_fellow { PeerKind::Peer } else { PeerKind::Outside };
         }

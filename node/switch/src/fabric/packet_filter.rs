@@ -30,12 +30,12 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
-/// For so long an answer by UDP may be on its way.
+/// Time during which UDP replies are accepted after the guest's last datagram.
 const ANSWER: Duration = Duration::from_secs(60);
-/// With so many ends a NIC speaks at once by UDP and is answered.
+/// Maximum number of UDP peers tracked per NIC. Replies from untracked peers are not recognised.
 const UDP_PEERS_MAX: usize = 16_384;
 const DNS_PORT: u16 = 53;
-/// The ports of a DHCP server and of its client.
+/// Protocol, source port and destination port of a DHCP server's reply.
 const DHCP_ANSWER: (Protocol, u16, u16) = (Protocol::Udp, 67, 68);
 
 /// The filter's state: the UDP peers that guests have sent to.
@@ -49,8 +49,8 @@ pub struct PacketFilter {
 type DatagramPeer = (IpAddr, u16, u16);
 
 impl PacketFilter {
-    /// Whether a NIC may send this frame, which has no tag. An answer of a port that has another
-    /// number outside gets that.
+    /// Returns whether a NIC may send this untagged frame. Rewrites a remapped source port to its
+    /// published port.
     pub fn leaves(&mut self, gate: &NicPolicy, frame: &mut [u8], now: Duration) -> bool {
         if gate.trust == Trust::Closed {
             return false;
@@ -65,7 +65,8 @@ impl PacketFilter {
             (Trust::Closed, _)
             | (Trust::Outbound, PeerKind::Peer)
             | (Trust::Peers, PeerKind::Outside) => false,
-            // Published ports are there, too, and those are of the outside.
+            // The gateway's address also serves published ports, which count as outside. Allow only
+            // DNS.
             (Trust::Peers, PeerKind::Gateway) => match head.kind {
                 PacketKind::Ports { to, .. } => to == DNS_PORT,
                 PacketKind::Ping
@@ -90,8 +91,8 @@ impl PacketFilter {
         may
     }
 
-    /// Whether a frame, without a tag, may reach a NIC. One for a published port that has another
-    /// number in the container gets that.
+    /// Returns whether this untagged frame may reach a NIC. Rewrites a published destination port
+    /// to its container port.
     pub fn enters(&mut self, gate: &NicPolicy, frame: &mut [u8], now: Duration) -> bool {
         let by_gateway = frame.get(6..12) == Some(GATEWAY_MAC.as_slice());
         let Some(packet) = packet(frame) else { return true };
@@ -119,7 +120,7 @@ impl PacketFilter {
                 | PacketKind::Rest => true,
             };
         };
-        // The reply to a renewal may come from a server other than the one that granted the lease.
+        // A different DHCP server may answer the renewal of a lease.
         if gate.lent && (protocol, from, to) == DHCP_ANSWER {
             return true;
         }
@@ -135,7 +136,8 @@ impl PacketFilter {
         }
         match gate.doors.get(&(protocol, to)) {
             Some(port) => head.renumber(packet, PacketEnd::To, *port),
-            // Its answers would come from the door: it is none itself.
+            // Reject a direct connection to a remapped container port: the replies would come from
+            // the published port.
             None if call && gate.door_of(protocol, to).is_some() => return false,
             None => {}
         }
@@ -162,7 +164,7 @@ impl PacketFilter {
     }
 }
 
-/// What is in a frame, if trust levels say anything of it.
+/// Returns the IP packet in a frame. Trust levels do not inspect other protocols.
 fn packet(frame: &mut [u8]) -> Option<&mut [u8]> {
     let kind = EthernetFrame::new_checked(&*frame).ok()?.ethertype();
     match kind {

@@ -7,12 +7,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// So much of its time a NIC may be ahead: more than timers are late.
+/// Burst tolerance: how far a NIC may run ahead of its rate. It must exceed the timer latency.
 const AHEAD: Duration = Duration::from_millis(20);
 
 /// The rate limiter of one NIC, in one direction.
 pub struct NicRateLimiter {
-    /// A second.
+    /// The rate limit in bytes per second.
     bytes: u64,
     through: Duration,
 }
@@ -22,12 +22,12 @@ pub struct NicRateLimiter {
 pub struct NicRateLimiters(BTreeMap<u8, NicRateLimiter>);
 
 impl NicRateLimiter {
-    /// `bytes` a second; 0 is no limit.
+    /// `bytes` is the limit per second, or 0 for no limit.
     pub fn new(bytes: u64) -> NicRateLimiter {
         NicRateLimiter { bytes, through: Duration::ZERO }
     }
 
-    /// Counts a frame, and says how long to wait before the next.
+    /// Accounts for a frame and returns how long to wait before the next frame.
     pub fn pause(&mut self, length: usize, now: Duration) -> Duration {
         if self.bytes == 0 {
             return Duration::ZERO;
@@ -40,7 +40,8 @@ impl NicRateLimiter {
 }
 
 impl NicRateLimiters {
-    /// The same for the NIC `slot`, which has `bytes` a second from now on.
+    /// Sets the limit of NIC `slot` to `bytes` per second, accounts for a frame and returns how
+    /// long to wait before the next frame.
     pub fn pause(&mut self, slot: u8, bytes: u64, length: usize, now: Duration) -> Duration {
         if bytes == 0 {
             self.0.remove(&slot);
@@ -58,7 +59,8 @@ impl NicRateLimiters {
 mod tests {
     use super::*;
 
-    /// How long it takes to send so much, if each pause is kept and is `late` too long.
+    /// Simulates sending `frames` frames of 1000 bytes, oversleeping each pause by `late`. Returns
+    /// the elapsed time.
     fn sending(mut bucket: NicRateLimiter, frames: u32, late: Duration) -> Duration {
         let mut now = Duration::from_secs(7);
         for _ in 0..frames {
@@ -71,7 +73,7 @@ mod tests {
     #[test]
     fn a_nic_sends_as_much_as_it_may_also_if_timers_are_late() {
         for late in [0, 1, 10].map(Duration::from_millis) {
-            // A megabyte at a megabyte a second.
+            // Send 1 MB at 1 MB/s.
             let took = sending(NicRateLimiter::new(1_000_000), 1000, late);
             let expected = Duration::from_secs(1) - AHEAD;
             assert!((expected..=expected + late).contains(&took), "{took:?}");

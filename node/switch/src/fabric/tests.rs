@@ -1,4 +1,4 @@
-//! Each row of what becomes of a frame, and that none comes out where it must not.
+//! Tests of each forwarding rule, and of isolation between networks.
 
 use super::*;
 use crate::state::NicSocketSpec;
@@ -17,7 +17,7 @@ pub fn network(number: u8) -> NetworkId {
     NetworkId::from_bytes([number; 32])
 }
 
-/// The same addresses are on every network.
+/// All test networks use the same subnet.
 pub fn address(last: u8) -> Ipv4Addr {
     Ipv4Addr::new(10, 0, 0, last)
 }
@@ -91,7 +91,7 @@ fn ipv4(from: Ipv4Addr, to: Ipv4Addr) -> Vec<u8> {
     bytes
 }
 
-/// From 10.0.0.`from` to whom has the MAC.
+/// Builds a frame from 10.0.0.`from` to the MAC `to`.
 fn frame(from: u8, to: [u8; 6]) -> Vec<u8> {
     framed(&ipv4(address(from), address(99)), mac_of(address(from)), to)
 }
@@ -112,7 +112,7 @@ fn ask(from: Ipv4Addr, wanted: Ipv4Addr) -> Vec<u8> {
     say(ArpOperation::Request, from, wanted)
 }
 
-/// By ARP.
+/// Builds a broadcast ARP frame.
 fn say(operation: ArpOperation, from: Ipv4Addr, wanted: Ipv4Addr) -> Vec<u8> {
     let question = ArpRepr::EthernetIpv4 {
         operation,
@@ -128,7 +128,7 @@ fn say(operation: ArpOperation, from: Ipv4Addr, wanted: Ipv4Addr) -> Vec<u8> {
     frame
 }
 
-/// As the directory has it.
+/// Builds the directory entry of network `number`.
 pub fn told(number: u8, outer: Option<ExternalNetwork>) -> Network {
     Network {
         id: network(number),
@@ -155,7 +155,8 @@ pub fn told(number: u8, outer: Option<ExternalNetwork>) -> Network {
     }
 }
 
-/// Network 1 is the building's `lan`, and has number 7; network 2 is ours, with number 8.
+/// A fabric in which network 1 (number 7) is the external network `lan`, and network 2 (number 8)
+/// is a berth network.
 fn with_lan() -> Fabric {
     let lan = ExternalNetwork { uplink: "lan".into(), dhcp: false, dns: vec![] };
     let mut state = NetworkState::clone(fabric().state());
@@ -346,7 +347,8 @@ fn ways_lead_to_cables_then_neighbours_then_targets_of_ports() {
     assert_eq!(fabric.way_to(network(2), address(4)), None);
 }
 
-/// Also with one that has nothing of any network here: it may serve a port that leads here.
+/// A cluster host that shares no network with this host is still a peer, because it may serve a
+/// published port of a local VM.
 #[test]
 fn a_host_speaks_with_all_of_its_cluster_and_with_neighbours_elsewhere() {
     assert_eq!(fabric().hosts(), BTreeSet::from([2, 3, 4].map(host)));

@@ -14,18 +14,18 @@ use std::net::Ipv4Addr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// For the buffers of one machine's conversations.
+/// Memory limit for the flow buffers of one VM, in bytes.
 const BUFFERS_MAX: usize = 64 << 20;
-/// For its packets that wait to be looked at.
+/// Limit on the queued, unprocessed packets of one VM, in bytes.
 const WAITING_MAX: usize = 8 << 20;
-/// What a conversation costs without buffers.
+/// Memory charged per flow in addition to its buffers, in bytes.
 const EACH: usize = 4 << 10;
-/// Where the system sets no limit to open files.
+/// Upper bound on the open file limit. Also used if `RLIMIT_NOFILE` is unlimited.
 const FILES_MAX: u64 = 1 << 20;
 
 pub struct Budget {
     accounts: Mutex<BTreeMap<BudgetOwner, Weak<Account>>>,
-    /// Each conversation may need one.
+    /// File descriptors shared by all flows. Each flow may need one descriptor.
     files: Arc<Semaphore>,
     files_each: usize,
 }
@@ -35,11 +35,11 @@ pub struct Budget {
 pub enum BudgetOwner {
     /// A local VM, identified by its NIC socket id.
     Cable(String),
-    /// One of another host, to which a published port leads.
+    /// A VM on another host that is the target of a published port.
     Elsewhere(NetworkId, Ipv4Addr),
 }
 
-/// What a machine has left.
+/// The remaining budget of one VM.
 pub struct Account {
     buffers: Arc<Semaphore>,
     waiting: Arc<Semaphore>,
@@ -52,11 +52,11 @@ pub type BudgetPermit = OwnedSemaphorePermit;
 
 /// The resources granted to one flow.
 pub struct FlowAllowance {
-    /// Bytes that the guest said and the far end has not taken yet.
+    /// Buffer size for data from the guest that the remote end has not accepted yet.
     pub from_guest: usize,
     pub to_guest: usize,
     _buffers: BudgetPermit,
-    /// Of the VM's share and of the total.
+    /// File descriptor permits from the VM's share and from the switch's total.
     files: [BudgetPermit; 2],
 }
 
@@ -70,7 +70,7 @@ impl FlowAllowance {
 }
 
 impl Budget {
-    /// For as many files as this process may have open.
+    /// Creates a budget based on this process's open file limit.
     pub fn new() -> Budget {
         Budget::with_files(getrlimit(Resource::Nofile).current.unwrap_or(FILES_MAX))
     }
@@ -97,7 +97,7 @@ impl Budget {
         account
     }
 
-    /// Forgets who has nothing open.
+    /// Removes the accounts that have no open flows.
     pub fn sweep(&self) {
         self.lock().retain(|_, account| account.strong_count() > 0);
     }
@@ -108,7 +108,7 @@ impl Budget {
 }
 
 impl Account {
-    /// For one more conversation; `None` if there is nothing left.
+    /// Reserves resources for a new flow. Returns `None` if the budget is exhausted.
     pub fn open(&self, kind: FlowProtocol) -> Option<FlowAllowance> {
         let (from_guest, to_guest) = match kind {
             FlowProtocol::Tcp => buffers(self.buffers.available_permits()),
@@ -119,7 +119,7 @@ impl Account {
         Some(FlowAllowance { from_guest, to_guest, _buffers: buffers, files })
     }
 
-    /// For a packet that waits.
+    /// Reserves `length` bytes for a queued packet.
     pub fn hold(&self, length: usize) -> Option<BudgetPermit> {
         take(&self.waiting, length)
     }

@@ -12,12 +12,12 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use tokio::net::UdpSocket;
 
-/// Types of questions and answers, of IPv4 and of IPv6.
+/// ICMP types of echo request and echo reply, for IPv4 and then IPv6.
 const TYPES: [u8; 4] = [8, 0, 128, 129];
-/// Type, code, checksum, identifier and number.
+/// Length of the ICMP echo header: type, code, checksum, identifier and sequence number.
 const HEAD: usize = 8;
 
-/// The gateway's own answer.
+/// Builds the reply to a ping of the gateway itself.
 pub fn answer(flow: &Flow, packet: &[u8]) -> Option<Vec<u8>> {
     reply(flow, packets::content(packet)?)
 }
@@ -28,7 +28,8 @@ pub async fn serve(conversation: FlowHandle) {
     }
 }
 
-/// The kernel gives such a socket an identifier of its own, and only answers to that.
+/// Opens a ping socket. The kernel assigns it an ICMP identifier and delivers only replies with
+/// that identifier.
 async fn connect(remote: IpAddr) -> io::Result<UdpSocket> {
     let (family, protocol) = match remote {
         IpAddr::V4(_) => (AddressFamily::INET, ipproto::ICMP),
@@ -41,7 +42,7 @@ async fn connect(remote: IpAddr) -> io::Result<UdpSocket> {
     Ok(socket)
 }
 
-/// The answer with the guest's identifier, made of a question or an answer.
+/// Converts an echo request or reply into an echo reply with the guest's identifier.
 fn reply(flow: &Flow, message: &[u8]) -> Option<Vec<u8>> {
     if message.len() < HEAD || !TYPES.contains(&message[0]) {
         return None;

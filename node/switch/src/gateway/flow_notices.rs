@@ -1,5 +1,5 @@
-//! Flow notices between gateways. After a guest migrates, they tell the new host which flows the
-//! old gateway still handles. Notices use a private frame type that guests never receive.
+//! Flow notices between gateways. After a guest migrates, the old gateway reports to the new host
+//! which flows it still handles. Notices use a private frame type that guests never receive.
 //!
 //! ```text
 //!  host 1: holds the guest's connections ── guest migrates ──► notice: flows of host 1
@@ -18,16 +18,16 @@ use berth_wire::codec;
 use smoltcp::wire::{ETHERNET_HEADER_LEN, EthernetAddress, EthernetFrame, EthernetProtocol};
 use std::net::SocketAddr;
 
-/// Type of frames with notes, from [`GATEWAY_MAC`] to the same.
+/// EtherType of flow notices. Both the source and destination MAC are [`GATEWAY_MAC`].
 pub const NOTE: u16 = 0x88b5;
-/// One has at most 41 bytes.
+/// Maximum number of flows per notice. An encoded flow takes at most 41 bytes.
 const FLOWS_MAX: usize = 32;
 
 /// A flow without its network: the protocol, the guest's endpoint and the remote endpoint.
 type AnnouncedFlow = (FlowProtocol, SocketAddr, SocketAddr);
 
 impl Gateway {
-    /// `host`'s gateway says this of a network: what is behind the frame's type. Never waits.
+    /// Handles a flow notice from `host`'s gateway. `notice` is the frame's payload. Never blocks.
     pub fn note(&self, host: &SwitchAddress, network: NetworkId, note: &[u8]) {
         for flow in read(network, note) {
             self.flows.leave(&flow);
@@ -35,7 +35,7 @@ impl Gateway {
         }
     }
 
-    /// Tells the gateway of `host` which flows are this one's.
+    /// Notifies the gateway of `host` that this gateway owns `flows`.
     pub(super) fn announce_flows(&self, host: &SwitchAddress, network: NetworkId, flows: &[Flow]) {
         for frame in frames(flows) {
             self.flows.wires().to_host(host, network, frame);
@@ -44,7 +44,7 @@ impl Gateway {
 }
 
 fn frames(flows: &[Flow]) -> impl Iterator<Item = Vec<u8>> {
-    // Pings are not worth it.
+    // Ping flows are not worth announcing.
     let told = flows.iter().filter(|flow| flow.kind != FlowProtocol::Echo);
     let told: Vec<AnnouncedFlow> = told.map(|flow| (flow.kind, flow.guest, flow.remote)).collect();
     let notes: Vec<_> = told.chunks(FLOWS_MAX).map(|flows| codec::encode(&flows)).collect();
@@ -59,7 +59,7 @@ fn frames(flows: &[Flow]) -> impl Iterator<Item = Vec<u8>> {
     })
 }
 
-/// Of one that cannot be read, as a newer switch may write it, nothing.
+/// Decodes a flow notice. An unreadable notice, such as a newer switch may send, yields no flows.
 fn read(network: NetworkId, note: &[u8]) -> impl Iterator<Item = Flow> {
     let told: Vec<AnnouncedFlow> = codec::decode(note, usize::from(MTU)).unwrap_or_default();
     told.into_iter().map(move |(kind, guest, remote)| Flow { kind, network, guest, remote })

@@ -22,9 +22,9 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-/// Pairs of ends of one address that speak UDP, and pings.
+/// Maximum number of UDP flows per guest address. The same limit applies to ping flows.
 const PAIRS_MAX: usize = 1024;
-/// Packets of a conversation that nobody has looked at yet: a window of TCP and some more.
+/// Packet queue capacity of one flow: a TCP window plus some slack.
 const WAITING_MAX: usize = 512;
 
 /// A guest's address and protocol.
@@ -41,7 +41,7 @@ pub struct Flows {
 
 /// The flows of one guest.
 struct GuestFlows {
-    /// Its host, if that is another.
+    /// The guest's host, or `None` if the guest is local.
     at: Option<SwitchAddress>,
     flows: BTreeMap<FlowEnds, OpenFlow>,
 }
@@ -139,7 +139,7 @@ impl Flows {
         Some(FlowHandle { flow, room, flows: Arc::clone(self), packets })
     }
 
-    /// To the guest, also what is longer than a frame.
+    /// Sends a packet to the guest, fragmenting it if it does not fit in a frame.
     pub fn say(&self, flow: &Flow, packet: &[u8]) {
         let (network, to) = (flow.network, flow.holder());
         if let Err(lost) = fragments::cut(packet, |part| self.wires.to_guest(network, to, part)) {
@@ -147,15 +147,15 @@ impl Flows {
         }
     }
 
-    /// Ends one that another host's gateway has from now on.
+    /// Closes a flow that another host's gateway has taken over.
     pub fn leave(&self, flow: &Flow) {
         if let Some(guest) = self.lock().get_mut(&flow_owner(flow)) {
             guest.flows.remove(&ends(flow));
         }
     }
 
-    /// Ends what guests had open who are no longer there. Answers what those have open who are on
-    /// another host than before, by that host and network.
+    /// Closes the flows of removed guests. Returns the flows of guests that migrated to another
+    /// host, grouped by new host and network.
     pub fn follow(&self, fabric: &Fabric) -> BTreeMap<(SwitchAddress, NetworkId), Vec<Flow>> {
         let mut moved: BTreeMap<_, Vec<Flow>> = BTreeMap::new();
         self.lock().retain(|&(kind, network, address), guest| {
@@ -182,12 +182,12 @@ impl Flows {
 }
 
 impl FlowHandle {
-    /// The guest's next packet; `None` if the conversation is to end.
+    /// Waits for the guest's next packet. Returns `None` if the flow was closed.
     pub async fn hear(&mut self) -> Option<Vec<u8>> {
         self.packets.recv().await.map(|waiting| waiting.packet)
     }
 
-    /// One that is there already.
+    /// Returns the guest's next packet if one is already queued.
     pub fn heard(&mut self) -> Option<Vec<u8>> {
         self.packets.try_recv().ok().map(|waiting| waiting.packet)
     }
@@ -208,7 +208,7 @@ impl Drop for FlowHandle {
         let mut open = self.flows.lock();
         let holder = flow_owner(&self.flow);
         let Some(guest) = open.get_mut(&holder) else { return };
-        // Another may have the same ends by now, if this one had to give way.
+        // If this flow was evicted, a newer flow may have the same endpoints.
         if guest.flows.get(&ends(&self.flow)).is_some_and(|open| open.packets.is_closed()) {
             guest.flows.remove(&ends(&self.flow));
         }
@@ -226,7 +226,7 @@ fn ends(flow: &Flow) -> FlowEnds {
     (flow.guest, flow.remote)
 }
 
-/// The host that a way leads to, if it is another.
+/// Returns the remote host that `route` leads to, if any.
 fn host(way: Option<&FrameRoute>) -> Option<SwitchAddress> {
     match way? {
         FrameRoute::Host(host) => Some(*host),

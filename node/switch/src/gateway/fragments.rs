@@ -18,11 +18,11 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// As long as Linux waits for the rest.
+/// Timeout for the missing fragments of a packet, as in Linux.
 const REASSEMBLY_TIMEOUT: Duration = Duration::from_secs(30);
-/// Of one guest: a packet of full length, and what it costs to keep its parts.
+/// Reassembly memory limit per guest: one maximum-length packet plus per-fragment overhead.
 const BYTES_MAX: usize = PACKET_MAX + (8 << 10);
-/// Next header of IPv6 packets that are parts.
+/// The next header value of an IPv6 fragment.
 const PART_OF_IPV6: u8 = 44;
 
 #[derive(Default)]
@@ -32,16 +32,17 @@ pub struct Fragments(Mutex<BTreeMap<(NetworkId, Ipv4Addr), Vec<Reassembly>>>);
 struct Reassembly {
     of: (Ipv4Addr, IpProtocol, u16),
     since: Instant,
-    /// The first one's.
+    /// The IP header of the first fragment.
     head: Option<Vec<u8>>,
-    /// By where they begin.
+    /// Fragment payloads by offset.
     contents: BTreeMap<usize, Vec<u8>>,
-    /// The last one said it.
+    /// Total payload length, known once the last fragment has arrived.
     length: Option<usize>,
 }
 
 impl Fragments {
-    /// The whole packet that this one is, or ends; `None` while parts of it are missing.
+    /// Returns `packet` itself if it is not a fragment, or the packet that it completes. Returns
+    /// `None` while fragments are missing.
     pub fn join<'a>(
         &self,
         network: NetworkId,
@@ -75,7 +76,7 @@ impl Fragments {
         let whole = parts.whole();
         if whole.is_none() {
             of_guest.push(parts);
-            // The oldest make room.
+            // Evict the oldest incomplete packets.
             while of_guest.iter().map(Reassembly::bytes).sum::<usize>() > BYTES_MAX {
                 of_guest.remove(0);
                 is_lost = true;
@@ -91,7 +92,7 @@ impl Fragments {
         }
     }
 
-    /// Forgets what is of guests who are no longer there.
+    /// Discards the pending fragments of removed guests.
     pub fn follow(&self, fabric: &Fabric) {
         self.lock().retain(|(network, guest), _| fabric.way_to(*network, *guest).is_some());
     }
@@ -117,7 +118,7 @@ impl Reassembly {
         self.contents.insert(begin, content.to_vec());
     }
 
-    /// With what it costs to keep them.
+    /// Memory used by the fragments, including 64 bytes of overhead each.
     fn bytes(&self) -> usize {
         self.contents.values().map(|content| content.len() + 64).sum()
     }
@@ -144,14 +145,15 @@ impl Reassembly {
     }
 }
 
-/// Its head is as long as one must be, so it can be written to.
+/// Parses an IPv4 packet. Rejects a header below the minimum length, so that all header fields are
+/// safe to write.
 fn opened(packet: &[u8]) -> Result<Ipv4Packet<&[u8]>, DropReason> {
     let opened = Ipv4Packet::new_checked(packet).ok();
     let sound = opened.filter(|it| usize::from(it.header_len()) >= IPV4_HEADER_LEN);
     sound.ok_or(DropReason::Malformed)
 }
 
-/// Says a packet in as many parts as it needs.
+/// Calls `send` with the packet, or with each fragment if the packet exceeds the MTU.
 pub fn cut(packet: &[u8], mut say: impl FnMut(&[u8])) -> Result<(), DropReason> {
     if packet.len() <= usize::from(MTU) {
         say(packet);
@@ -162,7 +164,7 @@ pub fn cut(packet: &[u8], mut say: impl FnMut(&[u8])) -> Result<(), DropReason> 
     }
     let whole = opened(packet)?;
     let (head, content) = (&packet[..usize::from(whole.header_len())], whole.payload());
-    // Parts begin at multiples of eight.
+    // Fragment offsets must be multiples of 8 bytes.
     let room = (usize::from(MTU) - head.len()) / 8 * 8;
     let number: u16 = rand::random();
     for (place, content) in content.chunks(room).enumerate() {
@@ -188,7 +190,8 @@ mod tests {
 
     const NETWORK: NetworkId = NetworkId::from_bytes([1; 32]);
 
-    /// As a guest with the last byte `from` sends it.
+    /// Returns a payload of `length` bytes and the fragments of its UDP packet from
+    /// 172.18.0.`from`.
     fn parts(from: u8, length: usize) -> (Vec<u8>, Vec<Vec<u8>>) {
         let content: Vec<u8> = (0..length).map(|place| (place % 251) as u8).collect();
         let (guest, remote) = (([192, 0, 2, 1], 53).into(), ([172, 18, 0, from], 4000).into());

@@ -7,12 +7,13 @@
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
-/// Of a peer to whom nothing is sent.
+/// Arbitrary port for the `connect` check. No datagram is sent to it.
 const NO_MATTER: u16 = 9;
-/// Lines that begin with the 32 digits of an address.
+/// The kernel's list of IPv6 addresses. Each line starts with an address as 32 hex digits.
 const ADDRESSES6: &str = "/proc/thread-self/net/if_inet6";
 
-/// In doubt it does, as when too many files are open: so no guest gets to the host that way.
+/// Whether this host owns `address`. Returns `true` on errors such as EMFILE, so that a failed
+/// check cannot expose the host to guests.
 pub fn has(address: IpAddr) -> bool {
     match address {
         IpAddr::V4(address) => has4(address),
@@ -22,23 +23,24 @@ pub fn has(address: IpAddr) -> bool {
 
 fn has4(address: Ipv4Addr) -> bool {
     let socket = UdpSocket::bind((address, 0));
-    // Whatever may be bound, nobody has a way from an address that is not there.
+    // Even where `bind` accepts any address, `connect` fails from a non-local source address.
     let tried = socket.and_then(|socket| socket.connect((address, NO_MATTER)));
     let elsewhere = [io::ErrorKind::AddrNotAvailable, io::ErrorKind::NetworkUnreachable];
     !tried.is_err_and(|error| elsewhere.contains(&error.kind()))
 }
 
-/// Here there may be a way from any address, and so the list is read.
+/// Reads the kernel's address list, because IPv6 may allow `connect` from any source address.
 fn has6(address: Ipv6Addr) -> bool {
     let digits = hex::encode(address.octets());
     match std::fs::read_to_string(ADDRESSES6) {
         Ok(addresses) => addresses.lines().any(|line| line.starts_with(&digits)),
-        // Without IPv6 there is none.
+        // The file is missing if the kernel has no IPv6.
         Err(error) => error.kind() != io::ErrorKind::NotFound,
     }
 }
 
-/// What `bind` binds, if the host has the address or all of its own are meant.
+/// Calls `bind` if `address` is the wildcard or belongs to this host. Otherwise fails with
+/// `AddrNotAvailable`.
 pub fn bind<S>(address: SocketAddr, bind: fn(SocketAddr) -> io::Result<S>) -> io::Result<S> {
     if !address.ip().is_unspecified() && !has(address.ip()) {
         return Err(io::ErrorKind::AddrNotAvailable.into());

@@ -50,8 +50,8 @@ use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Gateways of other hosts say within this time that a connection is theirs: they ask after silent
-/// ones more often.
+/// Grace period in which another host's gateway claims the connections of a newly arrived VM.
+/// Gateways probe idle connections at a shorter interval.
 const RECALL: Duration = Duration::from_secs(20);
 
 pub struct Gateway {
@@ -61,7 +61,8 @@ pub struct Gateway {
     passages: ReturnPaths,
     published: Published,
     known: RwLock<GatewayView>,
-    /// Guests may go out to it: only in tests, which have their outside there.
+    /// Allows guests to connect to loopback addresses. Only tests set this, because their servers
+    /// listen there.
     loopback: bool,
 }
 
@@ -72,11 +73,11 @@ struct GatewayView {
     plugged: BTreeMap<String, Instant>,
 }
 
-/// Where a guest's packet comes from.
+/// The source of a guest's packet.
 pub enum Origin {
     /// A local VM, identified by its NIC socket id.
     Cable(String),
-    /// A gateway there passes it on.
+    /// A remote VM, whose packet another host forwarded.
     Host,
 }
 
@@ -124,8 +125,8 @@ impl Gateway {
         Ok(())
     }
 
-    /// The state is another: listeners of published ports follow it, and what guests had open that
-    /// are gone ends. Hosts that have some of them from now on are told what is open here.
+    /// Applies a new network state: updates the listeners of published ports, closes the flows of
+    /// removed guests, and announces the flows of migrated guests to their new hosts.
     pub fn follow(&self, fabric: &Fabric) {
         self.learn(fabric);
         self.fragments.follow(fabric);
@@ -144,7 +145,7 @@ impl Gateway {
         *known = GatewayView { rules, plugged };
     }
 
-    /// Takes a guest's packet. Never waits.
+    /// Handles a packet from a guest. Never blocks.
     pub fn take(&self, origin: Origin, network: NetworkId, packet: &[u8]) {
         let packet = match self.fragments.join(network, packet) {
             Ok(Some(packet)) => packet,
@@ -164,13 +165,13 @@ impl Gateway {
                 Some(host) => self.pass(&host, network, packet),
                 None => self.begin(cable, flow, packet),
             },
-            // This gateway began it, and knows it no longer.
+            // This gateway owned the flow but has since closed it.
             Origin::Host => self.refuse(&flow, packet),
         }
     }
 
-    /// `host`'s gateway sent this packet to a guest here: answers to it go back there, also if the
-    /// client was served here before.
+    /// Records that `host`'s gateway sent this packet to a local guest. Replies on the flow return
+    /// to that host, even if the local gateway served the client before.
     pub fn passes(&self, host: &SwitchAddress, network: NetworkId, packet: &[u8]) {
         if let Some(flow) = Flow::received(network, packet) {
             self.flows.leave(&flow);
@@ -188,8 +189,8 @@ impl Gateway {
     fn begin(&self, cable: String, flow: Flow, packet: &[u8]) {
         let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
         if flow.kind == FlowProtocol::Tcp && !packets::is_syn(packet) {
-            // It began before this switch did, or before the machine came here. If it is another
-            // gateway's, that one will say so.
+            // The connection predates this switch or the VM's arrival. If another gateway owns it,
+            // that gateway claims it within the grace period.
             if known.plugged.get(&cable).is_some_and(|since| since.elapsed() > RECALL) {
                 drop(known);
                 self.refuse(&flow, packet);
@@ -222,7 +223,7 @@ impl Gateway {
         };
     }
 
-    /// TCP is reset; of all else nothing is heard.
+    /// Resets a TCP connection. Packets of other protocols are dropped silently.
     fn refuse(&self, flow: &Flow, packet: &[u8]) {
         if flow.kind == FlowProtocol::Tcp {
             tcp::refuse(self.flows.wires(), flow, packet.to_vec());
@@ -231,7 +232,7 @@ impl Gateway {
 }
 
 impl DnsQueries {
-    /// `stream`: by TCP.
+    /// Answers a DNS query that arrived over TCP or UDP.
     async fn ask(&self, query: &[u8], stream: bool) -> Option<Vec<u8>> {
         let fabric = self.wires.fabric();
         self.names.answer(fabric.state(), &self.cable, query, stream).await

@@ -11,7 +11,7 @@ use smoltcp::wire::{
 };
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-/// Whatever the length of a packet says, it is at most this.
+/// Maximum length of an IP packet.
 pub const PACKET_MAX: usize = 0xffff;
 
 /// The protocol of a flow.
@@ -19,19 +19,18 @@ pub const PACKET_MAX: usize = 0xffff;
 pub enum FlowProtocol {
     Tcp,
     Udp,
-    /// Pings.
+    /// ICMP echo.
     Echo,
 }
 
-/// Two ends that speak with each other, as the guest sees them: both have IPv4 addresses, or both
-/// have IPv6 ones.
+/// The two endpoints of a flow, as the guest sees them. Both have the same address family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Flow {
     pub kind: FlowProtocol,
     pub network: NetworkId,
-    /// The port of a ping is its identifier.
+    /// The guest's endpoint. For a ping, the port is the ICMP identifier.
     pub guest: SocketAddr,
-    /// The port of a ping is 0.
+    /// The remote endpoint. For a ping, the port is 0.
     pub remote: SocketAddr,
 }
 
@@ -44,19 +43,21 @@ struct ParsedPacket<'a> {
 }
 
 impl Flow {
-    /// Of a whole packet that the guest sent. `None`: nothing that a gateway passes on.
+    /// Returns the flow of a reassembled packet from a guest, or `None` if the gateway does not
+    /// relay such packets.
     pub fn sent(network: NetworkId, packet: &[u8]) -> Option<Flow> {
         let (kind, guest, remote) = ends(packet)?;
         Some(Flow { kind, network, guest, remote })
     }
 
-    /// Of a packet that the guest gets, or of its first part.
+    /// Returns the flow of a packet to a guest. The packet may be a first fragment.
     pub fn received(network: NetworkId, packet: &[u8]) -> Option<Flow> {
         let (kind, remote, guest) = ends(packet)?;
         Some(Flow { kind, network, guest, remote })
     }
 
-    /// By which the guest is known on its network: its IPv6 address ends with it.
+    /// The guest's IPv4 address, which identifies it on its network. The guest's IPv6 address ends
+    /// with the same four bytes.
     pub fn holder(&self) -> Ipv4Addr {
         match self.guest.ip() {
             IpAddr::V4(address) => address,
@@ -109,7 +110,7 @@ fn ends(packet: &[u8]) -> Option<(FlowProtocol, SocketAddr, SocketAddr)> {
     Some((kind, SocketAddr::new(from, from_port), SocketAddr::new(to, to_port)))
 }
 
-/// The identifier of one.
+/// Returns the identifier of an ICMP echo request.
 fn ping(protocol: IpProtocol, content: &[u8]) -> Option<u16> {
     if protocol == IpProtocol::Icmp {
         let head = Icmpv4Packet::new_checked(content).ok()?;
@@ -122,7 +123,7 @@ fn ping(protocol: IpProtocol, content: &[u8]) -> Option<u16> {
     }
 }
 
-/// The first packet of a TCP connection.
+/// Whether `packet` is the initial SYN of a TCP connection.
 pub fn is_syn(packet: &[u8]) -> bool {
     let head = content(packet).and_then(|content| TcpPacket::new_checked(content).ok());
     head.is_some_and(|head| head.syn() && !head.ack())
@@ -132,17 +133,17 @@ pub fn is_reset(packet: &[u8]) -> bool {
     content(packet).is_some_and(|tcp| TcpPacket::new_checked(tcp).is_ok_and(|tcp| tcp.rst()))
 }
 
-/// What is behind the head of a packet.
+/// Returns the payload of an IP packet.
 pub fn content(packet: &[u8]) -> Option<&[u8]> {
     Some(open(packet)?.content)
 }
 
-/// What a UDP packet carries.
+/// Returns the payload of a UDP packet.
 pub fn datagram(packet: &[u8]) -> Option<&[u8]> {
     Some(UdpPacket::new_checked(content(packet)?).ok()?.payload())
 }
 
-/// A UDP packet to the guest. `None`: no packet is that long.
+/// Builds a UDP packet to the guest. Returns `None` if it would exceed [`PACKET_MAX`].
 pub fn udp(flow: &Flow, content: &[u8]) -> Option<Vec<u8>> {
     let (from, to) = (IpAddress::from(flow.remote.ip()), IpAddress::from(flow.guest.ip()));
     let head = UdpRepr { src_port: flow.remote.port(), dst_port: flow.guest.port() };
@@ -154,7 +155,8 @@ pub fn udp(flow: &Flow, content: &[u8]) -> Option<Vec<u8>> {
     })
 }
 
-/// A packet to the guest, whose content `fill` writes. `None`: no packet is that long.
+/// Builds an IP packet to the guest, with a payload written by `fill`. Returns `None` if it would
+/// exceed [`PACKET_MAX`].
 pub fn packet(
     flow: &Flow,
     protocol: IpProtocol,

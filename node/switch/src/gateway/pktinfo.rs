@@ -17,7 +17,7 @@ pub struct DatagramAddresses {
 #[repr(C, align(8))]
 struct ControlBuffer([u8; 64]);
 
-/// Has a socket that is bound to all addresses tell which one was asked.
+/// Makes a wildcard socket report the destination address of each datagram.
 #[expect(unsafe_code, reason = "rustix does not know this option")]
 pub fn enable_pktinfo(socket: impl AsFd, address: IpAddr) -> io::Result<()> {
     let (level, option) = match address {
@@ -26,49 +26,49 @@ pub fn enable_pktinfo(socket: impl AsFd, address: IpAddr) -> io::Result<()> {
     };
     let (socket, yes): (_, libc::c_int) = (socket.as_fd().as_raw_fd(), 1);
     let length = size_of::<libc::c_int>() as libc::socklen_t;
-    // SAFETY: the kernel reads one number, which is there for as long as the call.
+    // SAFETY: the kernel reads one integer, which outlives the call.
     let set = unsafe { libc::setsockopt(socket, level, option, (&raw const yes).cast(), length) };
     if set == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// How long a datagram is, and who asked whom.
+/// Receives a datagram. Returns its length, its sender and the local address that it was sent to.
 #[expect(unsafe_code, reason = "rustix does not read this control message")]
 pub fn receive(socket: impl AsFd, room: &mut [u8]) -> io::Result<(usize, DatagramAddresses)> {
     let mut name = MaybeUninit::<libc::sockaddr_storage>::zeroed();
     let mut control = ControlBuffer([0; 64]);
     let mut part = libc::iovec { iov_base: room.as_mut_ptr().cast(), iov_len: room.len() };
-    // SAFETY: it consists of numbers and pointers, for which zeros are values.
+    // SAFETY: `msghdr` holds only integers and pointers, so all zeros is a valid value.
     let mut message: libc::msghdr = unsafe { zeroed() };
     message.msg_name = name.as_mut_ptr().cast();
     message.msg_namelen = size_of::<libc::sockaddr_storage>() as libc::socklen_t;
     (message.msg_iov, message.msg_iovlen) = (&raw mut part, 1);
     message.msg_control = control.0.as_mut_ptr().cast();
     message.msg_controllen = size_of::<ControlBuffer>() as _;
-    // SAFETY: all that the message points to outlives the call, and is as long as it says.
+    // SAFETY: every buffer that `message` points to outlives the call and has the stated length.
     let length = unsafe { libc::recvmsg(socket.as_fd().as_raw_fd(), &raw mut message, 0) };
     let length = usize::try_from(length).map_err(|_| io::Error::last_os_error())?;
-    // SAFETY: zeros are a value, and the kernel wrote an address over them.
+    // SAFETY: `sockaddr_storage` is valid when zeroed, and the kernel wrote an address into it.
     let name = unsafe { name.assume_init() };
     let found = client(&name).zip(address(&message));
     let (client, address) = found.ok_or(io::ErrorKind::InvalidData)?;
     Ok((length, DatagramAddresses { client, address }))
 }
 
-/// Answers a client from the address that it asked.
+/// Sends a reply to a client from the local address that the client sent to.
 #[expect(unsafe_code, reason = "rustix does not write this control message")]
 pub fn answer(socket: impl AsFd, content: &[u8], to: DatagramAddresses) -> io::Result<()> {
     let mut name = MaybeUninit::<libc::sockaddr_storage>::zeroed();
-    // SAFETY: the room is that of any address, and aligned for it.
+    // SAFETY: `sockaddr_storage` has the size and alignment for any socket address.
     let name_length = unsafe { write_client(to.client, name.as_mut_ptr()) };
     let mut control = ControlBuffer([0; 64]);
     let mut part =
         libc::iovec { iov_base: content.as_ptr().cast_mut().cast(), iov_len: content.len() };
-    // SAFETY: it consists of numbers and pointers, for which zeros are values.
+    // SAFETY: `msghdr` holds only integers and pointers, so all zeros is a valid value.
     let mut message: libc::msghdr = unsafe { zeroed() };
     (message.msg_name, message.msg_namelen) = (name.as_mut_ptr().cast(), name_length);
     (message.msg_iov, message.msg_iovlen) = (&raw mut part, 1);
     message.msg_control = control.0.as_mut_ptr().cast();
-    // The interface is 0: the kernel chooses it.
+    // Interface index 0 lets the kernel choose the interface.
     let (level, kind, info) = match to.address {
         IpAddr::V4(address) => {
             let info = [[0; 4], address.octets(), [0; 4]].concat();
@@ -80,8 +80,8 @@ pub fn answer(socket: impl AsFd, content: &[u8], to: DatagramAddresses) -> io::R
         }
     };
     let info_length = info.len() as libc::c_uint;
-    // SAFETY: one control message of at most 20 bytes has room in 64, and the first lies where they
-    // begin. What the message points to outlives the call.
+    // SAFETY: one control message with at most 20 bytes of data fits in the 64-byte buffer, and its
+    // header is at the buffer's start. Every buffer that `message` points to outlives the call.
     let sent = unsafe {
         message.msg_controllen = libc::CMSG_SPACE(info_length) as _;
         let head = libc::CMSG_FIRSTHDR(&raw const message);
@@ -99,13 +99,13 @@ fn client(name: &libc::sockaddr_storage) -> Option<SocketAddr> {
     let name_at = &raw const *name;
     match libc::c_int::from(name.ss_family) {
         libc::AF_INET => {
-            // SAFETY: the family says that it is one, and there is room for any.
+            // SAFETY: the family identifies the address type, and `sockaddr_storage` fits any type.
             let name = unsafe { &*name_at.cast::<libc::sockaddr_in>() };
             let address = Ipv4Addr::from(name.sin_addr.s_addr.to_ne_bytes());
             Some(SocketAddrV4::new(address, u16::from_be(name.sin_port)).into())
         }
         libc::AF_INET6 => {
-            // SAFETY: as above.
+            // SAFETY: the family identifies the address type, and `sockaddr_storage` fits any type.
             let name = unsafe { &*name_at.cast::<libc::sockaddr_in6>() };
             let (address, port) = (name.sin6_addr.s6_addr, u16::from_be(name.sin6_port));
             Some(SocketAddrV6::new(address.into(), port, 0, name.sin6_scope_id).into())
@@ -114,15 +114,15 @@ fn client(name: &libc::sockaddr_storage) -> Option<SocketAddr> {
     }
 }
 
-/// Answers how long it is.
+/// Writes `client` as a socket address and returns the address length.
 ///
 /// # Safety
-/// `room` is zeroed and may be written to.
+/// `storage` must be zeroed and valid for writes.
 #[expect(unsafe_code, reason = "addresses are written by their family")]
 unsafe fn write_client(client: SocketAddr, room: *mut libc::sockaddr_storage) -> libc::socklen_t {
     match client {
         SocketAddr::V4(client) => {
-            // SAFETY: there is room for any address, and zeros are one.
+            // SAFETY: `storage` fits any socket address, and all zeros is a valid `sockaddr_in`.
             let name = unsafe { &mut *room.cast::<libc::sockaddr_in>() };
             name.sin_family = libc::AF_INET as libc::sa_family_t;
             name.sin_port = client.port().to_be();
@@ -130,7 +130,7 @@ unsafe fn write_client(client: SocketAddr, room: *mut libc::sockaddr_storage) ->
             size_of::<libc::sockaddr_in>() as libc::socklen_t
         }
         SocketAddr::V6(client) => {
-            // SAFETY: as above.
+            // SAFETY: `storage` fits any socket address, and all zeros is a valid `sockaddr_in6`.
             let name = unsafe { &mut *room.cast::<libc::sockaddr_in6>() };
             name.sin6_family = libc::AF_INET6 as libc::sa_family_t;
             name.sin6_port = client.port().to_be();
@@ -141,17 +141,17 @@ unsafe fn write_client(client: SocketAddr, room: *mut libc::sockaddr_storage) ->
     }
 }
 
-/// The one that was asked.
+/// Returns the datagram's local address from its pktinfo control message.
 #[expect(unsafe_code, reason = "control messages are read where they lie")]
 fn address(message: &libc::msghdr) -> Option<IpAddr> {
     let mut octets = [0; 16];
-    // SAFETY: the kernel wrote whole control messages and how long they are together, and both
-    // kinds have at least the bytes that are read.
+    // SAFETY: the kernel wrote complete control messages and their total length. Both `in_pktinfo`
+    // and `in6_pktinfo` contain the bytes that are read.
     unsafe {
         let head = libc::CMSG_FIRSTHDR(message);
         let kind = head.as_ref().map(|head| (head.cmsg_level, head.cmsg_type));
         if kind == Some((libc::IPPROTO_IP, libc::IP_PKTINFO)) {
-            // Behind the interface stands whence to answer.
+            // `ipi_spec_dst`, the source address for replies, follows the interface index.
             octets.as_mut_ptr().copy_from_nonoverlapping(libc::CMSG_DATA(head).add(4), 4);
             let [a, b, c, d, ..] = octets;
             Some(Ipv4Addr::new(a, b, c, d).into())
@@ -186,7 +186,7 @@ mod tests {
                 assert_eq!((&room[..length], asked.address), (b"question".as_slice(), address));
                 assert_eq!(asked.client, client.local_addr().unwrap());
                 answer(&server, b"answer", asked).unwrap();
-                // Who is connected hears nobody else.
+                // A connected socket receives datagrams only from its peer address.
                 let length = client.recv(&mut room).unwrap();
                 assert_eq!(&room[..length], b"answer");
             }

@@ -34,25 +34,26 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::coop::consume_budget;
 use tokio::time::sleep;
 
-/// How often a port is asked for that another has.
+/// Delay before retrying a failed bind, accept or read.
 const RETRY: Duration = Duration::from_secs(1);
-/// Connections that wait for being accepted; the kernel may allow fewer.
+/// The listen backlog. The kernel may cap it at a lower value.
 const BACKLOG: i32 = 4096;
-/// Datagrams of one client that wait.
+/// Datagram queue capacity per client.
 const WAITING_MAX: usize = 64;
-/// Clients of a UDP port that are known before those that left are forgotten.
+/// Number of clients per UDP port at which the entries of closed flows are purged.
 const CLIENTS_MAX: usize = 2048;
 
-/// Where published ports are served.
+/// Options for serving published ports.
 #[derive(Clone, Debug, Default)]
 pub struct PublishOptions {
-    /// The file of the network namespace, if it is not the switch's own.
+    /// Path of the network namespace to listen in. `None` selects the switch's own namespace.
     pub namespace: Option<PathBuf>,
-    /// Ports that are served for nobody, beside those that the node tells.
+    /// Ports reserved for the host and never published, in addition to the ports that the node
+    /// reports.
     pub own_ports: BTreeSet<u16>,
 }
 
-/// Listeners of this host. Each ends with its place here.
+/// This host's listeners for published ports. A listener stops when its entry is removed.
 pub struct Published {
     flows: Arc<Flows>,
     options: Arc<PublishOptions>,
@@ -64,7 +65,8 @@ impl Published {
         Published { flows, options: Arc::new(options), served: Mutex::default() }
     }
 
-    /// Serves the ports that this host has to, and no others. Connections that are open go on.
+    /// Starts and stops listeners to match the published ports in the state. Open connections are
+    /// unaffected.
     pub fn follow(&self, fabric: &Fabric) {
         let ports = &fabric.state().directory.ports;
         let is_here = |target: &PortTarget| !target.alone || fabric.is_own(&target.at);
@@ -92,10 +94,11 @@ impl Published {
     }
 }
 
-/// Begins to speak to a port's target in the client's name: or in the gateway's, if the target
-/// would not send its answer to a gateway, or speaks with that client by another port already.
-/// `client` is `None` for a guest, which may be on another network of the target and get the answer
-/// there.
+/// Opens a flow to the target of a published port, with the client's address as the source.
+///
+/// The gateway's address is used instead if the target's replies to the client would bypass the
+/// gateway, or if the client already has the same flow through another port. `client` is `None` for
+/// a guest, which may share another network with the target and would get the replies there.
 pub fn connect_to_guest(
     flows: &Arc<Flows>,
     kind: FlowProtocol,
@@ -106,7 +109,7 @@ pub fn connect_to_guest(
         IpAddr::V4(near) => {
             !(near.is_loopback() || target.subnet.contains(near) || host_addresses::has(address))
         }
-        // The target is spoken to by IPv4.
+        // The target is always reached over IPv4.
         IpAddr::V6(_) => false,
     };
     let gateway = || SocketAddr::new(target.gateway.into(), rand::random_range(32_768..61_000));
@@ -143,7 +146,8 @@ impl PortListener {
         }
     }
 
-    /// Tries until it has the port; `None` if that is no longer published, or there is no IPv6.
+    /// Retries until the port is bound. Returns `None` if the port is unpublished meanwhile, or if
+    /// the host has no IPv6.
     async fn bind<S: Send + 'static, T>(
         &mut self,
         bind: fn(SocketAddr) -> io::Result<S>,
@@ -158,10 +162,10 @@ impl PortListener {
             let namespace = self.options.namespace.as_deref();
             match bind_in(namespace, address, bind).await.and_then(adopt) {
                 Ok(socket) => break Some(socket),
-                // Another host has that address.
+                // The address belongs to another host.
                 Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => {}
                 Err(error) if error.raw_os_error() == Some(libc::EAFNOSUPPORT) => break None,
-                // What IPv4 says counts for both.
+                // Report and count only the IPv4 failure, so that each port counts once.
                 Err(error) if !is_counted && address.is_ipv4() => {
                     tracing::warn!(%error, %address,
                         "cannot listen on a published port; will retry");
@@ -181,7 +185,8 @@ impl PortListener {
         socket
     }
 
-    /// As it is now: the node may have come later than the port.
+    /// Whether the port is reserved for the host. Checked on every attempt, because the node may
+    /// report its ports after the port was published.
     fn is_hosts_own(&self) -> bool {
         let port = &self.address.port();
         let fabric = self.flows.wires().fabric();
@@ -193,7 +198,7 @@ impl PortListener {
             tokio::select! {
                 accepted = listener.accept() => match accepted {
                     Ok((stream, client)) => self.admit(stream, client),
-                    // As a rule too many files are open.
+                    // The usual cause is running out of file descriptors.
                     Err(_) => sleep(RETRY).await,
                 },
                 changed = self.target.changed() => if changed.is_err() { return },
@@ -218,7 +223,7 @@ impl PortListener {
                 ready = socket.readable() => match ready.and_then(|()| read(socket)) {
                     Ok((asked, datagram)) => {
                         self.take(&mut clients, socket, asked, datagram);
-                        // However fast they come, others have their turn.
+                        // Yield, so that a flood of datagrams cannot starve other tasks.
                         consume_budget().await;
                     }
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
@@ -228,7 +233,7 @@ impl PortListener {
                     if changed.is_err() {
                         return;
                     }
-                    // They spoke with another guest.
+                    // The port's target changed, so the clients' flows lead to the old guest.
                     clients.clear();
                 }
             }
@@ -263,7 +268,7 @@ impl PortListener {
     }
 }
 
-/// Carries datagrams between a client and the guest.
+/// Relays datagrams between a client and the guest.
 async fn carry(
     mut called: FlowHandle,
     socket: Arc<UdpSocket>,
@@ -289,7 +294,7 @@ async fn carry(
     }
 }
 
-/// The next datagram, if one is there.
+/// Reads the next datagram without blocking.
 fn read(socket: &UdpSocket) -> io::Result<(DatagramAddresses, Vec<u8>)> {
     let mut room = [0; PACKET_MAX];
     let (length, asked) =
@@ -309,7 +314,7 @@ fn open(address: SocketAddr) -> io::Result<std::net::UdpSocket> {
     Ok(socket.into())
 }
 
-/// One of IPv6 leaves IPv4 to the other.
+/// Creates a bound socket. An IPv6 socket is IPv6-only, because IPv4 has a separate listener.
 fn bound(address: SocketAddr, kind: SocketType) -> io::Result<OwnedFd> {
     let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
@@ -318,7 +323,7 @@ fn bound(address: SocketAddr, kind: SocketType) -> io::Result<OwnedFd> {
         sockopt::set_ipv6_v6only(&socket, true)?;
     }
     if kind == SocketType::STREAM {
-        // Connections of an earlier listener may still be ending.
+        // Connections of a previous listener may still be closing.
         sockopt::set_socket_reuseaddr(&socket, true)?;
     }
     rustix::net::bind(&socket, &address)?;
@@ -329,7 +334,8 @@ fn refuse<S>(_: SocketAddr) -> io::Result<S> {
     Err(io::Error::other("the port is reserved for the host"))
 }
 
-/// Binds in another network namespace, if one is given: a socket stays where it was made.
+/// Binds a socket in the network namespace `namespace`, if given. A socket stays in the namespace
+/// where it was created.
 async fn bind_in<S: Send + 'static>(
     namespace: Option<&Path>,
     address: SocketAddr,
@@ -338,7 +344,7 @@ async fn bind_in<S: Send + 'static>(
     let Some(namespace) = namespace else { return host_addresses::bind(address, bind) };
     let namespace = File::open(namespace)?;
     let (sender, bound) = oneshot::channel();
-    // A thread that went there is of no use here: this one ends.
+    // Use a temporary thread, because a thread that entered the namespace cannot be reused.
     std::thread::Builder::new().name("publish".into()).spawn(move || {
         let kind = Some(LinkNameSpaceType::Network);
         let gone = move_into_link_name_space(namespace.as_fd(), kind).map_err(io::Error::from);

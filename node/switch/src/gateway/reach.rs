@@ -7,14 +7,13 @@ use crate::state::NetworkState;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// Metadata services of clouds that are not among the link-local addresses: Azure's, Alibaba's and
-/// Oracle's.
+/// Cloud metadata services outside the link-local range: Azure, Alibaba and Oracle.
 const METADATA: [Ipv4Addr; 3] = [
     Ipv4Addr::new(168, 63, 129, 16),
     Ipv4Addr::new(100, 100, 100, 200),
     Ipv4Addr::new(192, 0, 0, 192),
 ];
-/// The same by IPv6: Amazon's, Google's, Oracle's and Scaleway's.
+/// IPv6 addresses of cloud metadata services: Amazon, Google, Oracle and Scaleway.
 const METADATA6: [Ipv6Addr; 4] = [
     Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254),
     Ipv6Addr::new(0xfd20, 0xce, 0, 0, 0, 0, 0, 0x254),
@@ -27,21 +26,21 @@ const TRANSLATED: [u8; 12] = [0, 0x64, 0xff, 0x9b, 0, 0, 0, 0, 0, 0, 0, 0];
 /// The class of an address, from a guest's point of view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AddressClass {
-    /// A host that serves the published ports of this cluster, and nothing else for guests.
+    /// A host of this cluster. Guests may reach only its published ports.
     Host,
-    /// What nobody may reach: this machine's own, links, groups, metadata services, schedulers,
-    /// hosts of other clusters, and what the operator closes.
+    /// Forbidden to all guests: loopback, link-local, multicast, metadata services, schedulers,
+    /// hosts of other clusters, and addresses that the operator blocks.
     Closed,
     Outside,
 }
 
 /// The policy for the addresses that guests may reach.
 pub struct EgressPolicy {
-    /// Of the cluster.
+    /// Addresses of this cluster's hosts.
     hosts: BTreeSet<IpAddr>,
-    /// Beside those of the state.
+    /// Addresses of other clusters' hosts, which are blocked in addition to `NetworkState::closed`.
     closed: BTreeSet<IpAddr>,
-    /// Tests have their outside on loopback.
+    /// Treats loopback as outside. Only tests set this.
     loopback: bool,
 }
 
@@ -60,7 +59,8 @@ impl EgressPolicy {
         EgressPolicy { hosts, closed, loopback }
     }
 
-    /// `state` is what it was made of; `is_own`: the host has this address.
+    /// Classifies `address`. `state` must be the state that this policy was built from. `is_own`
+    /// checks whether this host owns an address.
     pub fn place(
         &self,
         state: &NetworkState,
@@ -70,7 +70,7 @@ impl EgressPolicy {
         if self.is_special(address) {
             return AddressClass::Closed;
         }
-        // All hosts serve the same ports, so one port answers for another's.
+        // All hosts serve the same published ports, so the local gateway can stand in for any host.
         if self.hosts.contains(&address) || (!address.is_loopback() && is_own(address)) {
             return AddressClass::Host;
         }
@@ -96,7 +96,7 @@ impl EgressPolicy {
                 first == 0 || first >= 224 || address.is_link_local() || METADATA.contains(&address)
             }
             IpAddr::V6(address) => {
-                // A socket takes these for IPv4 addresses, which are reached as such or not at all.
+                // Sockets treat IPv4-mapped addresses as IPv4, which would bypass the IPv4 checks.
                 let is_mapped = address.segments()[..5] == [0; 5];
                 is_mapped
                     || address.is_multicast()

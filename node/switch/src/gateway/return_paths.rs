@@ -1,8 +1,8 @@
 //! Return paths to the gateways of other hosts.
 //!
 //! Every host serves every published port. A host with no NIC on the network connects to the guest
-//! using the client's address, and the guest replies to its own host's gateway. This table tells
-//! that gateway where to forward the reply.
+//! using the client's address, and the guest replies to its own host's gateway. That gateway looks
+//! up in this table where to forward the reply.
 //!
 //! An entry lasts while either end sends a packet at least once a minute, which the gateways
 //! ensure.
@@ -14,25 +14,25 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Who says nothing for that long is forgotten.
+/// A return path expires after this long without traffic.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Below that many nothing is looked through for those that are to be forgotten.
+/// Table size below which expired entries are not swept.
 const FEW: usize = 1024;
 
 /// The table of return paths.
 #[derive(Default)]
 pub struct ReturnPaths(Mutex<ReturnPath>);
 
-/// The return path of one flow.
+/// The return paths by flow, each with the time of its last use.
 #[derive(Default)]
 struct ReturnPath {
     hosts: BTreeMap<Flow, (SwitchAddress, Instant)>,
-    /// How many there are when they are looked through next.
+    /// Table size that triggers the next sweep.
     many: usize,
 }
 
 impl ReturnPaths {
-    /// `host`'s gateway spoke to a guest here.
+    /// Records that `host`'s gateway handles `flow` of a local guest.
     pub fn know(&self, flow: Flow, host: &SwitchAddress) {
         let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let now = Instant::now();
@@ -43,7 +43,8 @@ impl ReturnPaths {
         }
     }
 
-    /// Whose gateway waits for what the guest says.
+    /// Returns the host whose gateway expects the guest's packets on `flow`, and refreshes the
+    /// entry.
     pub fn host(&self, flow: &Flow) -> Option<SwitchAddress> {
         let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let (host, used) = known.hosts.get_mut(flow)?;

@@ -27,9 +27,9 @@ pub struct GatewayRules {
 /// The decision on a flow that a guest opens.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FlowVerdict {
-    /// The gateway resolves names.
+    /// The gateway answers the flow's DNS queries.
     Names,
-    /// It answers the ping itself.
+    /// The gateway answers the ping itself.
     Pong,
     Published(PortTarget),
     Outside,
@@ -42,7 +42,8 @@ impl GatewayRules {
         GatewayRules { reach: EgressPolicy::new(&state, loopback), state }
     }
 
-    /// `is_own`: the host has this address.
+    /// Decides how to handle a new flow from a local VM. `is_own` checks whether this host owns an
+    /// address.
     pub fn answer(&self, cable: &str, flow: &Flow, is_own: fn(IpAddr) -> bool) -> FlowVerdict {
         let Some((nic, network)) = self.nic(cable, flow.network) else {
             return FlowVerdict::Refused;
@@ -74,8 +75,8 @@ impl GatewayRules {
         }
     }
 
-    /// The network is as the directory has it, or as the order of the machine had it before the
-    /// directory came.
+    /// Returns the VM's NIC on network `id`, and that network's record from the directory, or from
+    /// the node's assignment until the directory has it.
     fn nic(&self, cable: &str, id: NetworkId) -> Option<(&Nic, &Network)> {
         let nic = self.state.cables.get(cable)?.nics.iter().find(|nic| nic.network == id)?;
         let network = self.state.directory.networks.get(&id).or(nic.found.as_deref())?;
@@ -88,7 +89,7 @@ impl GatewayRules {
             FlowProtocol::Udp => Protocol::Udp,
             FlowProtocol::Echo => return None,
         };
-        // By IPv6 there are only ports of all addresses.
+        // Only ports published on the wildcard address are reachable over IPv6.
         let own = match flow.remote.ip() {
             IpAddr::V4(address) => address,
             IpAddr::V6(_) => Ipv4Addr::UNSPECIFIED,
@@ -100,7 +101,8 @@ impl GatewayRules {
     }
 }
 
-/// Answers go to whom the address ends with: so it must be the sender's, all of it.
+/// Whether the flow's source is the NIC's address. Replies are routed by the last four bytes alone,
+/// so the full IPv6 address must be checked.
 fn is_of(flow: &Flow, nic: &Nic, network: &Network) -> bool {
     flow.guest.ip() == address(network, nic.address, flow.guest.ip())
 }

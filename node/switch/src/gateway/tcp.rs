@@ -39,24 +39,25 @@ use tokio::io::{
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep};
 
-/// Between the two ends of a connection that has both here.
+/// Size of the in-memory pipe for a connection whose two ends both terminate in the gateway.
 const BETWEEN: usize = 16 << 10;
 /// This stack has no congestion control, and sends a whole window in one burst.
 const WINDOW_MAX: usize = 256 << 10;
-/// How long a guest has to answer a call.
+/// Timeout for a guest to complete a handshake.
 pub const GUEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// Who is silent is asked whether it is there, and how much it takes. Gateways on the way remember
-/// those who speak each minute.
+/// Keepalive interval towards guests. The probes also query the guest's window and refresh return
+/// paths, which expire after a minute.
 pub const KEEP_ALIVE: Duration = Duration::from_secs(15);
-/// How long the far end may be silent before it is asked whether it is there, how long it has to
-/// answer, and how often it is asked. A guest cannot ask: this end answers it.
+/// TCP keepalive settings for the remote end: idle time, probe interval and probe count. The
+/// guest's own probes cannot detect a dead peer, because the gateway answers them.
 const REMOTE_KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 const REMOTE_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 const REMOTE_KEEPALIVE_PROBES: u32 = 4;
-/// Packets that are said in one go. A guest may ask for small ones, and would hold up all others.
+/// Maximum packets sent per poll. Otherwise a guest that requests tiny segments could stall all
+/// other flows.
 const AT_ONCE_MAX: usize = 256;
 
-/// A connection with a guest, which has one of its ends here.
+/// A guest's TCP connection, terminated in the gateway's user-space stack.
 pub struct Connection {
     conversation: FlowHandle,
     stack: Stack,
@@ -69,10 +70,10 @@ pub enum Initiator {
     Remote,
 }
 
-/// A connection ended before both had said all.
+/// The connection ended before both directions had closed.
 struct Reset;
 
-/// Carries a connection that the guest began.
+/// Relays a TCP connection that the guest opened.
 pub async fn serve(conversation: FlowHandle, far: RemoteEnd) {
     match far {
         RemoteEnd::Outside => match TcpStream::connect(conversation.flow.remote).await {
@@ -97,7 +98,7 @@ pub async fn serve(conversation: FlowHandle, far: RemoteEnd) {
         }
         RemoteEnd::Names(questions) => {
             let (mut one, other) = duplex(BETWEEN);
-            // Each drops its end when it is done, which the other then sees.
+            // Each future drops its end of the pipe when it finishes, which stops the other future.
             let _ended = tokio::join!(
                 async move { Connection::answer(conversation).relay(&mut one).await },
                 resolve(questions, other),
@@ -123,11 +124,11 @@ pub async fn join(mut flow: FlowHandle, initiator: Initiator, mut stream: TcpStr
     }
 }
 
-/// Resets the connection that `packet` is of.
+/// Resets the connection that `packet` belongs to.
 pub fn refuse(wires: &Arc<Datapath>, flow: &Flow, packet: Vec<u8>) {
     let mut wire = GuestDevice::new(wires, flow);
     wire.heard.push_back(packet);
-    // Nobody listens there, and so the interface says it.
+    // An interface without sockets answers the packet with a reset.
     interface(&mut wire, flow).poll(Moment::ZERO, &mut wire, &mut SocketSet::new(Vec::new()));
 }
 
@@ -137,7 +138,7 @@ fn refuse_syn(mut conversation: FlowHandle) {
     }
 }
 
-/// Answers questions about names, each with its length before it, until the guest has no more.
+/// Answers length-prefixed DNS queries until the guest closes the stream.
 async fn resolve(questions: DnsQueries, mut stream: DuplexStream) -> io::Result<()> {
     loop {
         let mut query = vec![0; usize::from(stream.read_u16().await?)];
@@ -149,10 +150,10 @@ async fn resolve(questions: DnsQueries, mut stream: DuplexStream) -> io::Result<
 }
 
 impl Connection {
-    /// Takes the guest's call, in the name of whom it called.
+    /// Accepts the guest's connection on behalf of the remote endpoint.
     pub fn answer(conversation: FlowHandle) -> Connection {
         let mut stack = Stack::new(&conversation);
-        // One that cannot is closed, and ends as a connection that was reset.
+        // If `listen` fails, the socket stays closed and the connection counts as reset.
         let remote = conversation.flow.remote;
         let _closed = stack.socket().listen(remote);
         let mut connection = Connection { conversation, stack };
@@ -160,7 +161,7 @@ impl Connection {
         connection
     }
 
-    /// Calls the guest, in the name of the flow's other end.
+    /// Connects to the guest on behalf of the remote endpoint.
     pub fn call(conversation: FlowHandle) -> Connection {
         let mut stack = Stack::new(&conversation);
         let Flow { guest, remote, .. } = conversation.flow;
@@ -170,7 +171,7 @@ impl Connection {
         Connection { conversation, stack }
     }
 
-    /// Relays bytes between the guest and `far` until both are done.
+    /// Relays bytes between the guest and `remote` until both directions have closed.
     async fn relay<F: AsyncRead + AsyncWrite + Unpin>(&mut self, far: &mut F) -> Result<(), Reset> {
         loop {
             let pause = self.stack.turn();
@@ -194,13 +195,13 @@ impl Connection {
         }
     }
 
-    /// Resets it at the guest.
+    /// Sends a reset to the guest.
     fn abort(&mut self) {
         self.stack.socket().abort();
         self.stack.turn();
     }
 
-    /// Waits until the guest takes the call; `false` if it does not.
+    /// Waits for the guest to accept the connection. Returns `false` if the handshake fails.
     async fn is_answered(&mut self) -> bool {
         loop {
             let pause = self.stack.turn();
@@ -234,7 +235,7 @@ fn enable_keepalive(stream: &TcpStream) -> rustix::io::Result<()> {
     sockopt::set_socket_keepalive(stream, true)
 }
 
-/// What a kernel has for one connection.
+/// The user-space TCP stack of one connection.
 struct Stack {
     interface: Interface,
     sockets: SocketSet<'static>,
@@ -242,9 +243,9 @@ struct Stack {
     wire: GuestDevice,
     began: Instant,
     now: Moment,
-    /// The far end knows that the guest has no more to say.
+    /// The guest has closed its direction, and the shutdown was passed to the remote end.
     guest_ended: bool,
-    /// The far end has no more to say.
+    /// The remote end has closed its direction.
     far_ended: bool,
 }
 
@@ -256,7 +257,7 @@ impl Stack {
         let [received, sent] = [from_guest, to_guest].map(|size| vec![0; size.min(WINDOW_MAX)]);
         let mut socket = Socket::new(SocketBuffer::new(received), SocketBuffer::new(sent));
         socket.set_nagle_enabled(false);
-        // What came last is to be acknowledged before time stands still, see `turn`.
+        // Acknowledge immediately, because the stack's clock stops in TIME-WAIT. See `poll`.
         socket.set_ack_delay(None);
         socket.set_timeout(Some(GUEST_TIMEOUT.into()));
         socket.set_keep_alive(Some(KEEP_ALIVE.into()));
@@ -270,17 +271,17 @@ impl Stack {
         self.sockets.get_mut(self.socket)
     }
 
-    /// Takes in what was heard and says what there is to say. Answers when it must be called again
-    /// at the latest.
+    /// Processes received packets and sends pending packets. Returns the maximum delay until the
+    /// next call.
     fn turn(&mut self) -> Duration {
-        // When that state ends, what the far end has not read yet is thrown away: so time stands
-        // still in it.
+        // Stop the clock in TIME-WAIT: leaving that state would discard data that the remote end
+        // has not read yet.
         if self.socket().state() != State::TimeWait {
             let passed = self.began.elapsed().as_micros();
             self.now = Moment::from_micros(i64::try_from(passed).unwrap_or(i64::MAX));
         }
         let Stack { interface, sockets, wire, now, .. } = self;
-        // Each time it sends one packet.
+        // Each poll sends one packet.
         for _ in 0..AT_ONCE_MAX {
             if interface.poll(*now, wire, sockets) == PollResult::None {
                 break;
@@ -288,7 +289,7 @@ impl Stack {
         }
         let pause = interface.poll_delay(*now, sockets).map_or(KEEP_ALIVE, Duration::from);
         if self.socket().may_send() {
-            // Now the guest may be silent for as long as it likes: a paused one is.
+            // Once connected, the guest may be unresponsive indefinitely, for example while paused.
             self.socket().set_timeout(None);
         }
         pause.max(Duration::from_millis(1))
@@ -304,12 +305,12 @@ impl Stack {
         if guest_ended && far_ended {
             return Some(Ok(()));
         }
-        // Both have ended it, and the far end has yet to take what is left.
+        // Both sides have closed, but the remote end has not read the remaining data.
         let is_left = far_ended && socket.recv(|_| (0, ())) != Err(RecvError::InvalidState);
         if is_left { None } else { Some(Err(Reset)) }
     }
 
-    /// Carries what can be carried, both ways. Ready if that was something, or if the far end
+    /// Copies available data in both directions. Returns `Ready` on progress or if the remote end
     /// failed.
     fn carry<F: AsyncRead + AsyncWrite + Unpin>(
         &mut self,
@@ -358,7 +359,7 @@ impl Stack {
     }
 }
 
-/// One that has the address which the guest speaks to.
+/// Creates an interface that owns the flow's remote address.
 fn interface(wire: &mut GuestDevice, flow: &Flow) -> Interface {
     let mut config = Config::new(HardwareAddress::Ip);
     config.random_seed = rand::random();
@@ -379,10 +380,10 @@ struct GuestDevice {
     heard: VecDeque<Vec<u8>>,
 }
 
-/// The receive token of that device.
+/// The receive token of [`GuestDevice`].
 struct ReceiveToken(Vec<u8>);
 
-/// The transmit token of that device.
+/// The transmit token of [`GuestDevice`].
 struct TransmitToken<'a>(&'a GuestDevice);
 
 impl GuestDevice {
@@ -409,7 +410,7 @@ impl Device for GuestDevice {
         let mut capabilities = DeviceCapabilities::default();
         capabilities.medium = Medium::Ip;
         capabilities.max_transmission_unit = usize::from(MTU);
-        // Packets come through memory or a tunnel that checks more than sums.
+        // Skip checksum verification: packets arrive through memory or an authenticated tunnel.
         capabilities.checksum.ipv4 = Checksum::Tx;
         capabilities.checksum.tcp = Checksum::Tx;
         capabilities

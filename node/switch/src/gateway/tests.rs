@@ -1,4 +1,4 @@
-//! A guest in memory against real sockets on loopback, which is the outside here.
+//! Gateway tests with an in-memory guest. Real sockets on loopback act as the outside.
 
 use super::*;
 use crate::state::{NetworkState, NicSocketSpec};
@@ -36,7 +36,7 @@ const SUBNET6: Subnet6 =
 const GATEWAY: Ipv4Addr = Ipv4Addr::new(172, 18, 0, 1);
 const GUEST: Ipv4Addr = Ipv4Addr::new(172, 18, 0, 2);
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
-/// How often conditions are looked at that nobody tells of.
+/// Polling interval for conditions that have no notification.
 const PAUSE: Duration = Duration::from_millis(50);
 
 type Packets = UnboundedReceiver<(NetworkId, Ipv4Addr, Vec<u8>)>;
@@ -45,7 +45,7 @@ fn host(number: u8) -> SwitchAddress {
     SwitchAddress { address: ([192, 0, 2, number], 7950).into(), key: [number; 32] }
 }
 
-/// The guest on its network, on host 1, beside a neighbour `web` on host 2.
+/// A network state with the guest on host 1 and a neighbour `web` on host 2.
 fn state() -> NetworkState {
     let meta = Meta {
         endpoint: EndpointId::SYSTEM,
@@ -117,7 +117,7 @@ fn serving(
     (gateway, packets)
 }
 
-/// A kernel with one connection.
+/// A simulated guest: a TCP stack with one socket.
 struct Guest {
     interface: Interface,
     sockets: SocketSet<'static>,
@@ -202,7 +202,8 @@ impl Guest {
         self.sockets.get_mut::<Socket>(self.socket).listen(port).unwrap();
     }
 
-    /// Lives until `look` finds something. It is asked whenever something may have happened.
+    /// Runs the guest's TCP stack until `check` returns a value. `check` is called after every
+    /// event.
     async fn until<T>(&mut self, mut look: impl FnMut(&mut Socket<'static>) -> Option<T>) -> T {
         let living = async {
             loop {
@@ -210,7 +211,7 @@ impl Guest {
                 let Guest { interface, sockets, wire, .. } = self;
                 while interface.poll(now, wire, sockets) == PollResult::SocketStateChanged {}
                 let found = look(sockets.get_mut(self.socket));
-                // What it made the socket say.
+                // Send the packets that `check` queued.
                 while interface.poll(now, wire, sockets) == PollResult::SocketStateChanged {}
                 if let Some(found) = found {
                     return found;
@@ -231,13 +232,13 @@ impl Guest {
     }
 }
 
-/// The guest's end of what it says to `other`.
+/// The guest's local endpoint, in the address family of `other`.
 fn guest_beside(other: SocketAddr) -> SocketAddr {
     let address: IpAddr = if other.is_ipv4() { GUEST.into() } else { SUBNET6.of(GUEST).into() };
     SocketAddr::new(address, 40_000)
 }
 
-/// The byte at a place of a long text, which does not repeat with any buffer's length.
+/// The test pattern's byte at `offset`. The period of 251 does not divide any buffer size.
 fn byte(place: usize) -> u8 {
     (place % 251) as u8
 }
@@ -248,7 +249,7 @@ async fn server() -> (TcpListener, SocketAddrV4) {
     (listener, SocketAddrV4::new(Ipv4Addr::LOCALHOST, port))
 }
 
-/// A guest that is connected with a peer of the host.
+/// Returns a guest with an open connection, and the host socket at the other end.
 async fn connected() -> (Guest, TcpStream) {
     let (listener, address) = server().await;
     let mut guest = Guest::alone();
@@ -356,7 +357,7 @@ async fn one_direction_ends_and_the_other_goes_on() {
         () = guest.until(|_| None) => {}
     }
     assert_eq!(said, "still here");
-    // It is acknowledged, and not only refused as what nobody knows.
+    // The guest's FIN must be acknowledged, well before it would be reset as an unknown flow.
     let closed = guest.until(|socket| (socket.state() == State::Closed).then_some(()));
     timeout(RECALL / 2, closed).await.expect("the guest's end was not heard");
 }

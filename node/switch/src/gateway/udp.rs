@@ -17,10 +17,10 @@ use tokio::task::coop::consume_budget;
 use tokio::time::sleep;
 
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Questions of one port of a guest that wait for their answers.
+/// Maximum number of pending DNS queries per guest port.
 const QUERIES_MAX: usize = 64;
 
-/// Carries a conversation that the guest began.
+/// Relays a UDP flow that the guest opened.
 pub async fn serve(conversation: FlowHandle, far: RemoteEnd) {
     match far {
         RemoteEnd::Outside => {
@@ -39,8 +39,8 @@ pub async fn serve(conversation: FlowHandle, far: RemoteEnd) {
     }
 }
 
-/// Carries what `content` finds in the guest's packets to `socket`, and what comes back in what
-/// `packet` makes of it.
+/// Relays datagrams between the guest and `socket`. `content` extracts the payload of a guest's
+/// packet, and `packet` builds the packet for a reply.
 pub async fn exchange(
     mut conversation: FlowHandle,
     socket: &UdpSocket,
@@ -59,7 +59,7 @@ pub async fn exchange(
                 if ready.and_then(|()| receive(&conversation, socket, packet)).is_err() {
                     return;
                 }
-                // However fast they come, others have their turn.
+                // Yield, so that a flood of datagrams cannot starve other tasks.
                 consume_budget().await;
             }
             () = sleep(IDLE_TIMEOUT) => return,
@@ -67,8 +67,8 @@ pub async fn exchange(
     }
 }
 
-/// Tells the guest what has come. Room for the longest datagram is here only while one is read:
-/// many pairs are silent.
+/// Forwards one datagram from `socket` to the guest. The buffer exists only during the read,
+/// because many flows are idle.
 fn receive(
     conversation: &FlowHandle,
     socket: &UdpSocket,
@@ -99,7 +99,7 @@ async fn connect(remote: SocketAddr) -> io::Result<UdpSocket> {
     Ok(socket)
 }
 
-/// Carries datagrams from guest to guest.
+/// Relays datagrams between two guests.
 async fn pass(mut one: FlowHandle, mut other: FlowHandle) {
     loop {
         let (heard, to) = tokio::select! {
@@ -115,7 +115,7 @@ async fn pass(mut one: FlowHandle, mut other: FlowHandle) {
     }
 }
 
-/// Answers questions about names, each when its answer is there.
+/// Resolves a flow's DNS queries concurrently, and sends each response when it is ready.
 async fn resolve(mut conversation: FlowHandle, questions: &DnsQueries) {
     let mut asked = FuturesUnordered::new();
     loop {

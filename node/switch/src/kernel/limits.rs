@@ -16,15 +16,15 @@ pub enum TrafficDirection {
 
 pub struct TapRateLimits {
     began: Instant,
-    /// By machines' words and slots.
+    /// Limiters by NIC socket id, slot and direction.
     held: Mutex<BTreeMap<(String, u8, TrafficDirection), TapRateLimit>>,
 }
 
 struct TapRateLimit {
-    /// A second.
+    /// The rate limit in bytes per second.
     bytes: u64,
     bucket: NicRateLimiter,
-    /// The next frame passes from then on.
+    /// The earliest time at which the next frame may pass.
     open: Duration,
 }
 
@@ -33,7 +33,8 @@ impl TapRateLimits {
         TapRateLimits { began: Instant::now(), held: Mutex::default() }
     }
 
-    /// Whether a frame passes at so many bytes a second; 0 is no limit.
+    /// Whether a frame of `length` bytes is within the limit of `bytes` per second. A limit of 0
+    /// means unlimited.
     pub fn passes(
         &self,
         word: &str,
@@ -59,7 +60,7 @@ impl TapRateLimits {
         passes
     }
 
-    /// Forgets machines that are gone.
+    /// Drops the limiters of removed VMs.
     pub fn keep(&self, is_there: impl Fn(&str) -> bool) {
         let mut held = self.held.lock().unwrap_or_else(PoisonError::into_inner);
         held.retain(|(word, ..), _| is_there(word));
@@ -80,7 +81,7 @@ mod tests {
             assert!(limits.passes("a", 2, TrafficDirection::Others, 0, 1000));
             tokio::time::advance(Duration::from_micros(100)).await;
         }
-        // Ten times as much was tried in this second.
+        // The loop offered ten times the limit over one second.
         assert!((950..=1050).contains(&passed), "{passed}");
         assert!(limits.passes("b", 1, TrafficDirection::Others, 1_000_000, 1000));
         assert!(limits.passes("a", 1, TrafficDirection::Guest, 1_000_000, 1000));

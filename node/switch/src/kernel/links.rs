@@ -29,12 +29,12 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 use std::pin::pin;
 
-/// The highest value of `arp_ignore`.
+/// The `arp_ignore` value that disables all ARP replies.
 const ANSWER_NOBODY: i32 = 8;
 
 pub struct Links {
     handle: Handle,
-    /// Reads what the kernel answers.
+    /// The task that drives the netlink connection.
     _answering: Task,
 }
 
@@ -49,13 +49,14 @@ pub struct LinkSetupError {
 }
 
 impl Links {
-    /// Call it inside a runtime, whose task answers for the socket.
+    /// Opens a netlink connection. Must be called inside a runtime, because it spawns the
+    /// connection's task.
     pub fn open() -> io::Result<Links> {
         let (connection, handle, _) = rtnetlink::new_connection()?;
         Ok(Links { handle, _answering: Task::spawn(connection) })
     }
 
-    /// Taps that are not there are left out.
+    /// Reconciles the kernel's links with `plan`. Missing taps are skipped.
     pub async fn follow(&self, plan: &KernelPlan) -> Result<(), LinkSetupError> {
         let mut seen = ObservedLinks::read(&self.handle).await.map_err(cannot("read", "list"))?;
         let ports: BTreeSet<&String> =
@@ -70,8 +71,7 @@ impl Links {
         first
     }
 
-    /// Makes the interface a port of the bridge, which is made if it is not there, and brings both
-    /// up.
+    /// Attaches an interface to a bridge and brings both up. Creates the bridge if it is missing.
     pub async fn enslave(&self, interface: &str, bridge: &str) -> Result<(), LinkSetupError> {
         let index = match self.find(bridge).await {
             Ok(found) => {
@@ -84,7 +84,7 @@ impl Links {
         self.join(interface, &port, index, &[]).await
     }
 
-    /// Removes bridges that an earlier switch left and that no machine is on.
+    /// Removes the bridges of a previous switch that have no VM attached.
     pub async fn sweep(&self) -> Result<(), LinkSetupError> {
         let mut seen = ObservedLinks::read(&self.handle).await.map_err(cannot("read", "list"))?;
         let taps = seen.links.iter().filter(|(name, _)| is_machine(name));
@@ -95,7 +95,8 @@ impl Links {
         self.remove(&mut seen, |_, link| is_used(link)).await
     }
 
-    /// Removes what we made and is not to stay, and takes such taps off their bridges.
+    /// Deletes berth's interfaces and detaches VM taps from their bridges, except where `stays`
+    /// returns true.
     async fn remove(
         &self,
         seen: &mut ObservedLinks,
@@ -118,7 +119,7 @@ impl Links {
                 let alone = LinkUnspec::new_with_index(link.index).nocontroller().down().build();
                 self.handle.link().change(alone).execute().await
             };
-            // What is gone already went with its other end, or with its machine.
+            // The interface may have disappeared with its veth peer or its VM.
             done.or_else(unless(libc::ENODEV)).map_err(cannot("remove", &name))?;
             seen.links.remove(&name);
         }
@@ -146,7 +147,7 @@ impl Links {
         self.set_neighbours(name, index, bridge, seen).await
     }
 
-    /// Of a bridge that is up.
+    /// Creates a bridge if it is missing, brings it up and returns its index.
     async fn make_bridge(&self, name: &str) -> Result<u32, LinkSetupError> {
         let bridge = LinkMessageBuilder::<LinkBridge>::new(name)
             .stp_state(BridgeStpState::Disabled)
@@ -160,7 +161,8 @@ impl Links {
         Ok(index)
     }
 
-    /// `None` for a tap that nobody has open.
+    /// Finds or creates the interface of a bridge port. Returns `None` for a tap that does not
+    /// exist.
     async fn make_port(
         &self,
         name: &str,
@@ -200,7 +202,8 @@ impl Links {
         self.find(name).await.map(Some).map_err(cannot("find", name))
     }
 
-    /// Makes it a port, with these options before the first frame passes, and brings it up.
+    /// Attaches a link to a bridge and brings it up. The port options are set before any frame
+    /// passes.
     async fn join(
         &self,
         name: &str,
@@ -228,8 +231,8 @@ impl Links {
         self.bring_up(name, link.index).await
     }
 
-    /// The host itself is not on these networks: else it would tell by ARP that its addresses are
-    /// there, and give itself another by IPv6.
+    /// Disables ARP replies and IPv6 address generation on an interface, because the host is not a
+    /// member of these networks.
     async fn silence(&self, index: u32) {
         let mut quiet = InetDevConf::default();
         quiet.arp_ignore = ANSWER_NOBODY;
@@ -238,7 +241,7 @@ impl Links {
         for part in [quiet, AfSpecUnspec::Inet6(vec![none])] {
             let part = LinkAttribute::AfSpecUnspec(vec![part]);
             let silent = LinkUnspec::new_with_index(index).append_extra_attribute(part).build();
-            // A kernel without IPv6 refuses the second, and gives no address.
+            // A kernel without IPv6 rejects the IPv6 setting, but also assigns no address.
             let _ = self.handle.link().change(silent).execute().await;
         }
     }
@@ -248,7 +251,8 @@ impl Links {
         self.handle.link().change(up).execute().await.map_err(cannot("bring up", name))
     }
 
-    /// Says behind which port each MAC is, and behind which host.
+    /// Reconciles the forwarding database: the bridge port of each MAC and, for VXLAN, the remote
+    /// host.
     async fn set_macs(
         &self,
         name: &str,
@@ -291,7 +295,7 @@ impl Links {
         Ok(())
     }
 
-    /// The vxlan sends frames for this MAC there.
+    /// Makes the VXLAN device send frames for `mac` to the host `at`.
     async fn set_host_entry(
         &self,
         vxlan: u32,
@@ -313,7 +317,7 @@ impl Links {
         self.handle.neighbours().del(entry).execute().await.or_else(unless(libc::ENOENT))
     }
 
-    /// Whose MACs the bridge tells by itself.
+    /// Reconciles the neighbour entries from which the bridge answers ARP requests.
     async fn set_neighbours(
         &self,
         name: &str,
@@ -348,8 +352,8 @@ impl Links {
     }
 }
 
-/// What makes a port do its part, see [`Port`]. Ports of machines that ask nobody are passed over by
-/// whatever goes to all, and an answer of the bridge spares the trunk the question.
+/// Returns the bridge port options for a [`Port`]. With proxy ARP, a VM's port receives no flooded
+/// frames, and the trunk does not receive ARP requests that the bridge has answered.
 fn options(port: &Port) -> Vec<InfoBridgePort> {
     use InfoBridgePort::{
         BroadcastFlood, Learning, MulticastFlood, ProxyARP, ProxyARPWifi, UnicastFlood,
@@ -364,13 +368,13 @@ fn options(port: &Port) -> Vec<InfoBridgePort> {
     }
 }
 
-/// Whether only [`Links`] makes interfaces of this name: bridges, vxlans and pairs.
+/// Whether `name` is a bridge, VXLAN device or veth pair that only [`Links`] creates.
 fn is_made(name: &str) -> bool {
     let mut numbers = ["bn", "bx", "bp"].into_iter().filter_map(|kind| name.strip_prefix(kind));
     numbers.any(|number| number.parse::<u32>().is_ok())
 }
 
-/// Whether it is a machine's tap.
+/// Whether `name` is a VM's tap.
 fn is_machine(name: &str) -> bool {
     let digits = name.strip_prefix("b0").filter(|digits| digits.len() == 12);
     digits.is_some_and(|digits| digits.bytes().all(|digit| digit.is_ascii_hexdigit()))
@@ -385,7 +389,7 @@ fn telling(bridge: &str) -> impl FnOnce(Error) -> LinkSetupError + use<> {
     cannot("set neighbour entries on", bridge)
 }
 
-/// Takes this error for success.
+/// Returns an error handler that treats the errno `code` as success.
 fn unless(code: i32) -> impl FnOnce(Error) -> Result<(), Error> {
     move |error| {
         let is_it = matches!(&error, Error::NetlinkError(message) if message.raw_code() == -code);

@@ -56,11 +56,11 @@ use tokio::sync::{Notify, watch};
 
 /// The driver that configures kernel forwarding.
 pub struct KernelDriver {
-    /// For the tasks that read trunks.
+    /// A self-reference for the tasks that read trunks.
     own: Weak<KernelDriver>,
-    /// They hold the driver, not it them.
+    /// Weak, because the datapath owns the driver.
     wires: Weak<Datapath>,
-    /// This host's port for it.
+    /// This host's VXLAN port.
     vxlan: Option<u16>,
     /// The host's bridges, by external network name.
     uplinks: BTreeMap<String, String>,
@@ -69,12 +69,12 @@ pub struct KernelDriver {
     limits: TapRateLimits,
     wanted: Mutex<DesiredKernelState>,
     guarding: Mutex<FilterState>,
-    /// By numbers of their networks.
+    /// Trunks by network number.
     trunks: Mutex<BTreeMap<u32, TrunkReader>>,
     news: Arc<Notify>,
     /// Whether the newest plan has been applied, or has failed.
     attempted: watch::Sender<bool>,
-    /// Ends with the driver.
+    /// The reconciliation task, aborted on drop.
     _working: Task,
 }
 
@@ -82,17 +82,17 @@ pub struct KernelDriver {
 #[derive(Default)]
 struct DesiredKernelState {
     fabric: Option<Arc<Fabric>>,
-    /// Of machines that are there, and their interfaces.
+    /// Interface indexes of the existing VM taps, by name.
     taps: BTreeMap<String, u32>,
     plan: Arc<KernelPlan>,
-    /// The kernel has it.
+    /// Whether `plan` has been applied to the kernel.
     is_done: bool,
 }
 
 /// The state of the nftables filter.
 #[derive(Default)]
 struct FilterState {
-    /// `None` as long as there was nobody to guard.
+    /// `None` until a VM first needs filter rules.
     filter: Option<NftFilter>,
     holds: FilterSpec,
 }
@@ -134,12 +134,13 @@ impl KernelDriver {
         }))
     }
 
-    /// Makes the kernel what was told last. The error is for people.
+    /// Applies the latest plan to the kernel. The error is a message for the log.
     async fn apply_plan(&self) -> Result<(), String> {
         let plan = Arc::clone(&lock(&self.wanted).plan);
         let has_begun = lock(&self.guarding).filter.is_some();
         if has_begun || !plan.bridges.is_empty() {
-            // Who leaves a bridge is guarded until it has, and who comes before it does.
+            // Keep the old rules until taps have left their bridges, and add the new rules before
+            // taps join.
             self.guard(&plan.guards, true)
                 .map_err(|error| format!("cannot install filter rules for taps: {error}"))?;
             self.open_trunks(&plan).map_err(|error| format!("cannot open a trunk: {error}"))?;
@@ -199,7 +200,7 @@ impl KernelDriver {
         Ok(())
     }
 
-    /// A frame that nobody on the bridge of this number took.
+    /// Handles a frame that bridge `number` forwarded to its trunk.
     fn take(&self, number: u32, frame: Vec<u8>) {
         let source = frame.get(6..).and_then(|rest| rest.first_chunk::<6>());
         let (Some(wires), Some(source)) = (self.wires.upgrade(), source) else { return };
@@ -208,11 +209,11 @@ impl KernelDriver {
         let fabric = wires.fabric();
         let sender = fabric.machine(number, slot, *source);
         if let Some((word, home)) = sender.and_then(|word| Some((word, plan.machines.get(word)?))) {
-            // The kernel knows the limits of the first.
+            // nftables enforces the rate limit of the first NIC.
             let rate = fabric.gate(word, slot).filter(|_| slot != 0);
             let rate = rate.map_or(0, |gate| gate.rates.out);
             if slot == 0 && home.first == FirstNicNetwork::Outer {
-                return; // It is on its way into the building.
+                return; // The bridge forwards it to the external network.
             }
             if self.limits.passes(word, slot, TrafficDirection::Others, rate, frame.len()) {
                 wires.take_from_machine(word, frame);
@@ -220,13 +221,14 @@ impl KernelDriver {
                 wires.lose(DropReason::Full);
             }
         } else if slot != 0 && fabric.machine(number, 0, *source).is_some() {
-            // The bridge brings it here alone if it is for all: its filter sees no other way of it.
+            // A broadcast with an unknown tag goes only to the trunk, so nftables does not count
+            // it.
             wires.lose(DropReason::Tag);
         } else if let Some(bridge) = plan.bridges.get(&plan::bridge_name(number))
             && let Some((network, host)) = bridge.afar.get(source)
             && let Some(network) = network.as_bytes().first_chunk()
         {
-            // By vxlan, to one of ours that has no tap there.
+            // The frame arrived over VXLAN for a local NIC that has no tap on this bridge.
             wires.take_from_host(*host, *network, frame);
         }
         // Any other frame comes from a device on the external network, or from the host itself.
@@ -249,14 +251,14 @@ impl Driver for KernelDriver {
             let names = taps.keys().cloned().collect();
             let plan = plan::plan(fabric, &names, self.vxlan, &self.uplinks);
             self.limits.keep(|word| plan.machines.contains_key(word));
-            // Most of what is new is nothing to the kernel.
+            // Most state changes do not affect the kernel plan.
             if wanted.taps != taps || *wanted.plan != plan {
                 (wanted.plan, wanted.is_done) = (Arc::new(plan), false);
                 self.attempted.send_replace(false);
             }
             (wanted.fabric, wanted.taps) = (Some(Arc::clone(fabric)), taps);
         }
-        // Services for firewalls remove all that a host has of nftables when they start.
+        // Firewall services flush all nftables tables when they start.
         let is_gone = |filter: &mut NftFilter| !filter.is_there();
         let is_open = lock(&self.guarding).filter.as_mut().is_some_and(is_gone);
         let is_cut = lock(&self.trunks).values().any(|line| line.reading.is_over());
@@ -279,8 +281,8 @@ impl Driver for KernelDriver {
         let tap = *wanted.taps.get(&home.tap).ok_or(DropReason::Unplugged)?;
         let slot = fabric::slot(&frame);
         let is_for_all = frame.first().is_some_and(|first| first & 1 == 1);
-        // By the bridge where it can, for the kernel's limits hold there. It passes on to machines
-        // neither what has a tag nor what is for all.
+        // Prefer the bridge, where nftables enforces rate limits. The bridge forwards neither
+        // tagged frames nor broadcasts to VMs.
         let by_bridge = slot == 0 && !is_for_all && home.first == FirstNicNetwork::Ours;
         let trunks = lock(&self.trunks);
         let trunk = trunks.get(&home.number).filter(|_| by_bridge).map(|it| Arc::clone(&it.trunk));
@@ -313,7 +315,7 @@ impl Driver for KernelDriver {
     }
 }
 
-/// Carries out what was told, one after the other.
+/// Applies the latest plan each time it is notified, one plan at a time.
 async fn work(kernel: Weak<KernelDriver>, news: Arc<Notify>) {
     let mut said = None;
     loop {
@@ -330,7 +332,7 @@ async fn work(kernel: Weak<KernelDriver>, news: Arc<Notify>) {
     }
 }
 
-/// Takes what comes out of a trunk.
+/// Reads frames from a trunk and passes them to the driver.
 async fn read(trunk: Arc<Trunk>, number: u32, kernel: Weak<KernelDriver>) {
     let mut room = vec![0; offload::READ_MAX];
     let mut frames = 0;
@@ -360,7 +362,8 @@ async fn read(trunk: Arc<Trunk>, number: u32, kernel: Weak<KernelDriver>) {
     }
 }
 
-/// Docker Engine's, for one: they drop what they do not know.
+/// Logs a hint if iptables rules see bridged traffic. Docker Engine's rules, for example, drop
+/// unknown traffic.
 fn warn_of_other_rules() {
     if probe::firewall_sees_bridges() {
         tracing::info!(

@@ -18,13 +18,14 @@ use std::pin::pin;
 /// A snapshot of the kernel's network state.
 #[derive(Debug, Default)]
 pub struct ObservedLinks {
-    /// By their names.
+    /// Interfaces by name.
     pub links: BTreeMap<String, ObservedLink>,
     /// The port of each configured MAC, by bridge and MAC.
     pub fdb: BTreeMap<(u32, [u8; 6]), u32>,
-    /// Vxlans, and MACs that they know: at which host. Without a port it is the vxlan's own.
+    /// The remote host's address and port, by VXLAN device and MAC. Without a port, the device's
+    /// own port applies.
     pub afar: BTreeMap<(u32, [u8; 6]), (Ipv4Addr, Option<u16>)>,
-    /// That stay.
+    /// Permanent neighbour entries: the MAC by interface and IP address.
     pub neighbours: BTreeMap<(u32, Ipv4Addr), [u8; 6]>,
 }
 
@@ -33,11 +34,11 @@ pub struct ObservedLinks {
 pub struct ObservedLink {
     pub index: u32,
     pub is_up: bool,
-    /// Whose port it is.
+    /// Index of the bridge that this interface is a port of.
     pub bridge: Option<u32>,
-    /// As such.
+    /// The interface's bridge port options.
     pub options: Vec<InfoBridgePort>,
-    /// Of a vxlan.
+    /// The interface's VXLAN options, if it is a VXLAN device.
     pub vxlan: Vec<InfoVxlan>,
 }
 
@@ -60,7 +61,7 @@ impl ObservedLinks {
         Ok(seen)
     }
 
-    /// Whether `at` is where the vxlan `index` finds this MAC.
+    /// Whether the VXLAN device `index` sends frames for `mac` to `at`.
     pub fn finds(&self, index: u32, mac: [u8; 6], at: SocketAddrV4, own_port: u16) -> bool {
         let known = self.afar.get(&(index, mac));
         known.is_some_and(|(ip, port)| ip == at.ip() && port.unwrap_or(own_port) == at.port())
@@ -99,7 +100,7 @@ impl ObservedLinks {
     }
 }
 
-/// An interface and its name.
+/// Parses a link message into the interface's name and state.
 pub fn link(message: LinkMessage) -> Option<(String, ObservedLink)> {
     let is_up = message.header.flags.contains(LinkFlags::Up);
     let mut link = ObservedLink { index: message.header.index, is_up, ..ObservedLink::default() };
@@ -122,7 +123,8 @@ pub fn link(message: LinkMessage) -> Option<(String, ObservedLink)> {
     Some((name?, link))
 }
 
-/// That of a host stands as plain bytes beside a MAC.
+/// Extracts an IPv4 address. In a forwarding database entry, the host's address arrives as raw
+/// bytes.
 fn ipv4(address: &NeighbourAddress) -> Option<Ipv4Addr> {
     if let NeighbourAddress::Inet(address) = address {
         Some(*address)

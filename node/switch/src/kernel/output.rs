@@ -27,7 +27,8 @@ impl Output {
         Arc::new(Output { packets, datapath, pending: Mutex::default() })
     }
 
-    /// Never waits. A later failure of a coalesced frame is counted as one drop.
+    /// Sends a frame, or holds it for coalescing. Never blocks. If a coalesced frame fails later,
+    /// it counts as one drop.
     pub fn send(
         self: &Arc<Self>,
         target: Target,

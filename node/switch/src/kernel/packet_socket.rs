@@ -5,11 +5,11 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, netdevice, socket_with
 use std::io;
 use std::os::fd::{AsRawFd as _, OwnedFd};
 
-/// Hears nothing.
+/// A send-only `AF_PACKET` socket.
 pub struct PacketSocket(OwnedFd);
 
 impl PacketSocket {
-    /// Only who may do so gets one.
+    /// Opens the socket. Requires CAP_NET_RAW.
     pub fn open() -> io::Result<PacketSocket> {
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
         let socket = socket_with(AddressFamily::PACKET, SocketType::RAW, flags, None)?;
@@ -23,7 +23,7 @@ impl PacketSocket {
         if set == 0 { Ok(PacketSocket(socket)) } else { Err(io::Error::last_os_error()) }
     }
 
-    /// Of the interface with this name, if there is one.
+    /// Returns the index of the interface `name`, if it exists.
     pub fn index(&self, name: &str) -> Option<u32> {
         netdevice::name_to_index(&self.0, name).ok()
     }
@@ -32,7 +32,7 @@ impl PacketSocket {
     pub fn send(&self, index: u32, frame: &[u8]) -> io::Result<()> {
         let to = libc::sockaddr_ll {
             sll_family: u16::try_from(libc::AF_PACKET).map_err(io::Error::other)?,
-            // The frame says it.
+            // The protocol is taken from the frame's header.
             sll_protocol: 0,
             sll_ifindex: i32::try_from(index).map_err(io::Error::other)?,
             sll_hatype: 0,
@@ -42,7 +42,7 @@ impl PacketSocket {
         };
         let length = libc::socklen_t::try_from(size_of_val(&to)).map_err(io::Error::other)?;
         let (socket, to) = (self.0.as_raw_fd(), (&raw const to).cast());
-        // SAFETY: frame and address live until the call returns, and their lengths are theirs.
+        // SAFETY: the frame and the address outlive the call, and the lengths passed match them.
         #[expect(unsafe_code, reason = "there is no safe call with the address of an interface")]
         let sent =
             unsafe { libc::sendto(socket, frame.as_ptr().cast(), frame.len(), 0, to, length) };

@@ -22,42 +22,42 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
 /// The desired kernel network state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KernelPlan {
-    /// By their names.
+    /// Bridges by name.
     pub bridges: BTreeMap<String, Bridge>,
     pub guards: FilterSpec,
-    /// Machines with taps, by their words.
+    /// The VMs that have taps, by NIC socket id.
     pub machines: BTreeMap<String, TapBridge>,
 }
 
-/// The one of a network, whose number it has; number 0 is of machines that are on none.
+/// The bridge of network `number`. Bridge 0 holds the VMs that have no network.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Bridge {
     pub number: u32,
-    /// By names of interfaces.
+    /// Ports by interface name.
     pub ports: BTreeMap<String, Port>,
-    /// Where each MAC is.
+    /// The forwarding database: the destination of each MAC.
     pub fdb: BTreeMap<[u8; 6], PortBacking>,
-    /// Whose MAC the bridge tells by itself.
+    /// Neighbour entries from which the bridge answers ARP requests.
     pub neighbours: BTreeMap<Ipv4Addr, [u8; 6]>,
-    /// Whose frames may come by vxlan, and from which hosts.
+    /// The network and host of each MAC whose frames may arrive over VXLAN.
     pub afar: BTreeMap<[u8; 6], (NetworkId, SwitchAddress)>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Port {
     Machine {
-        /// What it sends to all goes to all ports; else to the trunk alone, and the bridge answers
-        /// its ARP.
+        /// If true, the VM's broadcasts are flooded to all ports. Otherwise they go only to the
+        /// trunk, and the bridge answers the VM's ARP requests.
         asks: bool,
     },
     Trunk,
     Vxlan {
         id: u32,
         port: u16,
-        /// What it sends with: other hosts hear no other address of this one.
+        /// The source address of VXLAN packets. Other hosts accept no other address from this host.
         from: Option<Ipv4Addr>,
     },
-    /// One end of a pair, whose other end is a port of this bridge of the host.
+    /// One end of a veth pair, whose other end is a port of the host's bridge `bridge`.
     Uplink {
         bridge: String,
     },
@@ -65,9 +65,9 @@ pub enum Port {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PortBacking {
-    /// Of this name.
+    /// The local bridge port with this name.
     Port(String),
-    /// The bridge's vxlan, at this host.
+    /// The remote host at this address, reached through the bridge's VXLAN device.
     Vxlan(SocketAddrV4),
 }
 
@@ -75,7 +75,7 @@ pub enum PortBacking {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TapBridge {
     pub tap: String,
-    /// Of its bridge.
+    /// The network number of the tap's bridge.
     pub number: u32,
     pub first: FirstNicNetwork,
 }
@@ -111,7 +111,7 @@ pub fn plan(
             IpAddr::V4(address) => Some(address),
             IpAddr::V6(_) => None,
         });
-        // Other hosts do not know which of our machines have taps, and send to all of them.
+        // Other hosts do not know which local VMs have taps, so they use VXLAN for every local VM.
         let nics = fabric.state().cables.values().flat_map(|cable| &cable.nics);
         for network in nics.filter_map(|nic| fabric.network_of(nic)).filter(|it| is_ours(it)) {
             let bridge = plan.bridge(network.number);
@@ -138,7 +138,7 @@ pub fn plan(
         if bridge.ports.contains_key(&trunk) {
             plan.guards.trunks.insert(trunk);
         }
-        // A host answers ARP on all its interfaces, and no guest is to reach it by that.
+        // The host answers ARP on all its interfaces, so seal them against guest traffic.
         let ports = bridge.ports.keys().cloned();
         plan.guards.sealed.extend(ports.chain([far_name(bridge.number)]));
     }
@@ -151,7 +151,7 @@ impl KernelPlan {
         self.bridges.entry(bridge_name(number)).or_insert_with(new)
     }
 
-    /// Makes a machine's tap a port.
+    /// Adds a VM's tap to its bridge.
     fn connect(
         &mut self,
         fabric: &Fabric,
@@ -178,7 +178,8 @@ impl KernelPlan {
             let port = Port::Uplink { bridge: uplink.clone() };
             bridge.ports.insert(near_name(number), port);
         }
-        // Else it would hear what the building sends to all.
+        // Omit the trunk where possible, because it would receive every broadcast of the external
+        // network.
         if uplink.is_none() || cable.nics.len() > 1 {
             bridge.ports.insert(trunk_name(number), Port::Trunk);
         }
@@ -187,7 +188,7 @@ impl KernelPlan {
         self.machines.insert(word.to_owned(), TapBridge { tap, number, first: first_is });
     }
 
-    /// NICs of this host, with taps or without, on bridges that are there.
+    /// Adds the entries of local NICs, with or without a tap, to the planned bridges.
     fn add_local_vms(&mut self, fabric: &Fabric) {
         for (word, cable) in &fabric.state().cables {
             for nic in &cable.nics {
@@ -210,7 +211,8 @@ impl KernelPlan {
         }
     }
 
-    /// Those on other hosts: `afar` says which of them the kernel reaches.
+    /// Adds the entries of VMs on other hosts. `vxlan_peers` lists the hosts that are reachable
+    /// over VXLAN.
     fn add_remote_vms(&mut self, fabric: &Fabric, afar: &BTreeMap<SwitchAddress, SocketAddrV4>) {
         let directory = &fabric.state().directory;
         for &(id, address) in directory.neighbours.keys() {
@@ -240,7 +242,7 @@ impl Bridge {
     }
 }
 
-/// What a machine may do, by what is enforced at its first NIC. Where its bridge leads is not said.
+/// Builds a VM's filter configuration from the policy of its first NIC. The caller sets `floods`.
 fn guard(
     cable: &NicSocketSpec,
     first: Option<(&Nic, &Network)>,
@@ -276,8 +278,8 @@ fn guard(
     }
 }
 
-/// Where kernels of other hosts take frames. A vxlan speaks by IPv4 or IPv6, and ours by IPv4: other
-/// hosts are reached by the tunnel.
+/// Returns the VXLAN endpoints of other hosts. berth's VXLAN devices use only IPv4, so hosts
+/// without an IPv4 endpoint are reached through the tunnel.
 fn afar(fabric: &Fabric) -> BTreeMap<SwitchAddress, SocketAddrV4> {
     let directory = &fabric.state().directory;
     let hosts = directory.hosts.iter().filter_map(|(id, at)| {
@@ -288,7 +290,7 @@ fn afar(fabric: &Fabric) -> BTreeMap<SwitchAddress, SocketAddrV4> {
     hosts.filter(|(at, _)| others.contains(at)).collect()
 }
 
-/// Not the building's.
+/// Whether `network` is a berth network rather than an external network.
 fn is_ours(network: &Network) -> bool {
     network.outer.is_none()
 }
@@ -305,12 +307,12 @@ pub fn vxlan_name(number: u32) -> String {
     format!("bx{number}")
 }
 
-/// The end of a pair that is a port of the network's own bridge.
+/// The name of the veth end on the network's own bridge.
 pub fn near_name(number: u32) -> String {
     format!("bp{number}")
 }
 
-/// The other end, at the host's bridge.
+/// The name of the veth end on the host's bridge.
 pub fn far_name(number: u32) -> String {
     format!("bq{number}")
 }

@@ -20,8 +20,8 @@ pub fn probe_kernel_driver() -> io::Result<()> {
     probe.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-/// Whether the host's iptables rules apply to bridged frames. Docker Engine's would drop those of
-/// container VMs.
+/// Whether the host's iptables rules apply to bridged frames. Docker Engine's rules would drop the
+/// frames of container VMs.
 pub fn firewall_sees_bridges() -> bool {
     let setting = std::fs::read_to_string("/proc/sys/net/bridge/bridge-nf-call-iptables");
     setting.is_ok_and(|text| text.trim() == "1")

@@ -1,5 +1,5 @@
-//! Machines whose frames the kernel carries, with this driver and without it. Here they are taps that
-//! the tests read themselves.
+//! Tests of kernel forwarding, with and without a running driver. Taps that the tests read stand in
+//! for VMs.
 
 use super::*;
 use crate::state::{NetworkState, NicSocketSpec};
@@ -10,15 +10,15 @@ use smoltcp::wire::{ArpOperation, ArpPacket, ArpRepr, EthernetAddress, Ipv4Packe
 use std::net::Ipv4Addr;
 
 const SUBNET: Subnet = Subnet { address: Ipv4Addr::new(10, 0, 0, 0), prefix: 24 };
-/// Where the packets below have their mark.
+/// Offset of the marker byte in the test frames.
 const MARK: usize = 14 + 20;
 
-/// The same addresses are on every network.
+/// All test networks use the same subnet.
 pub fn address(last: u8) -> Ipv4Addr {
     Ipv4Addr::new(10, 0, 0, last)
 }
 
-/// Its number is also its id.
+/// Builds a network whose id is derived from `number`.
 pub fn network(number: u8, uplink: Option<&str>) -> Network {
     Network {
         id: NetworkId::from_bytes([number; 32]),
@@ -69,7 +69,7 @@ pub fn cable(nics: Vec<Nic>) -> NicSocketSpec {
     NicSocketSpec { container: ContainerId::from_bytes([0; 32]), nics, dns: vec![], ports: vec![] }
 }
 
-/// Of the machine that these tests call so.
+/// The NIC socket id of the test VM named `vm`.
 pub fn word(machine: char) -> String {
     format!("{machine}000000000000000")
 }
@@ -78,7 +78,7 @@ pub fn tap(machine: char) -> String {
     tap_name(&word(machine))
 }
 
-/// A packet of 10.0.0.`from`, which is known by its mark.
+/// Builds a frame from 10.0.0.`from` with `mark` as its payload.
 pub fn frame(from: u8, to: [u8; 6], mark: u8) -> Vec<u8> {
     let mut bytes = vec![mark; 24];
     let mut packet = Ipv4Packet::new_unchecked(bytes.as_mut_slice());
@@ -92,7 +92,7 @@ pub fn frame(from: u8, to: [u8; 6], mark: u8) -> Vec<u8> {
     fabric::framed(&bytes, mac_of(address(from)), to)
 }
 
-/// 10.0.0.`from` asks who has 10.0.0.`wanted`.
+/// Builds an ARP request from 10.0.0.`from` for 10.0.0.`wanted`.
 fn ask(from: u8, wanted: u8) -> Vec<u8> {
     let question = ArpRepr::EthernetIpv4 {
         operation: ArpOperation::Request,
@@ -108,7 +108,7 @@ fn ask(from: u8, wanted: u8) -> Vec<u8> {
     frame
 }
 
-/// What comes to a machine next, but for what the host says of itself.
+/// Returns the next frame that a VM receives, skipping the host's own IPv6 traffic.
 pub async fn next(machine: &Trunk) -> Vec<u8> {
     let mut room = vec![0; crate::driver::FRAME_MAX];
     let next = async {
@@ -135,7 +135,8 @@ pub async fn until(what: &str, is_so: impl Fn() -> bool) {
     assert!(tokio::time::timeout(DEADLINE, wait).await.is_ok(), "{what}");
 }
 
-/// `a` and `b` are on network 7, `c` and `d` on network 8, and `a` is there, too, with a second NIC.
+/// VMs `a` and `b` are on network 7, and `c` and `d` on network 8. `a` has a second NIC on
+/// network 8.
 fn state() -> NetworkState {
     let mut state = NetworkState::default();
     for number in [7, 8] {
@@ -172,7 +173,7 @@ async fn frames_come_out_on_their_network_alone() {
     a.write(&frame(2, to(4), 1)).unwrap();
     assert_eq!(mark(&b).await, 1);
 
-    // To another network, with a tag that it has no NIC for, and in the name of another.
+    // Invalid frames: to another network, with an unknown tag, and with a spoofed source.
     a.write(&frame(2, to(5), 2)).unwrap();
     a.write(&fabric::tagged(&frame(2, to(4), 3), 5)).unwrap();
     a.write(&frame(4, to(4), 4)).unwrap();
@@ -183,13 +184,13 @@ async fn frames_come_out_on_their_network_alone() {
     a.write(&fabric::tagged(&frame(2, [0xff; 6], 3), 5)).unwrap();
     until("one for all is not dropped", || tags() > before).await;
 
-    // To all: by the switch, and not back.
+    // A broadcast goes through the switch and does not return to its sender.
     a.write(&frame(2, [0xff; 6], 5)).unwrap();
     assert_eq!(mark(&b).await, 5);
     b.write(&frame(4, to(2), 6)).unwrap();
     assert_eq!(mark(&a).await, 6);
 
-    // Its second NIC is on the network of the others, and has a tag.
+    // The second NIC of `a` is on network 8 and uses a VLAN tag.
     a.write(&fabric::tagged(&frame(3, to(5), 7), 1)).unwrap();
     assert_eq!(mark(&c).await, 7);
     d.write(&frame(6, to(3), 8)).unwrap();
@@ -208,7 +209,7 @@ async fn without_the_switch_machines_find_and_reach_each_other() {
     a.write(&frame(2, mac_of(address(4)), 1)).unwrap();
     assert_eq!(mark(&b).await, 1);
 
-    // The next one finds all in its place.
+    // A restarted switch adopts the existing kernel state.
     let (_wires, _kernel) = started().await;
     b.write(&frame(4, mac_of(address(2)), 2)).unwrap();
     assert_eq!(mark(&a).await, 2);

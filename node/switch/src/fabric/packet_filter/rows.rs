@@ -6,15 +6,16 @@ use berth_model::Trust;
 #[derive(Clone, Copy, Debug)]
 pub struct TrustLevelRow {
     pub trust: Trust,
-    /// The guest with the outside.
+    /// The guest may connect to the outside.
     pub out: bool,
-    /// Others on the network with it, at a port that is not published.
+    /// Peers on the network may connect to an unpublished port of the guest.
     pub peer: bool,
-    /// The same at a published port.
+    /// Peers on the network may connect to a published port of the guest.
     pub peer_at_port: bool,
-    /// The outside with it, at a published port.
+    /// The outside may connect to a published port of the guest.
     pub outside_at_port: bool,
-    /// The same at another port: on container networks, for elsewhere there is no way to it.
+    /// The outside may connect to an unpublished port. Only container networks have a route for
+    /// this.
     pub outside: bool,
 }
 
@@ -26,7 +27,7 @@ pub const ROWS: &[TrustLevelRow] = &[
     row(Trust::Open, [true, true, true, true, true]),
 ];
 
-/// In the order of the fields.
+/// `passes` lists the flags in the field order of [`TrustLevelRow`].
 const fn row(trust: Trust, passes: [bool; 5]) -> TrustLevelRow {
     let [out, peer, peer_at_port, outside_at_port, outside] = passes;
     TrustLevelRow { trust, out, peer, peer_at_port, outside_at_port, outside }

@@ -1,4 +1,4 @@
-//! Every row, and what counts as an answer.
+//! Tests of the packet filter: every trust level, and the recognition of replies.
 
 use super::*;
 use crate::fabric::framed;
@@ -13,7 +13,7 @@ const NOW: Duration = Duration::from_secs(100);
 
 type End = (Ipv4Addr, u16);
 
-/// Of a container whose port 80 is published as 8080 and whose only NIC has this level.
+/// The policy of a container's only NIC, at level `trust`, with port 80 published as 8080.
 fn gate(last: u8, trust: Trust, outer: Option<ExternalNetwork>) -> NicPolicy {
     let published = PublishedPort {
         protocol: Protocol::Tcp,
@@ -33,7 +33,7 @@ fn lan() -> Option<ExternalNetwork> {
     Some(ExternalNetwork { uplink: "lan".into(), dhcp: false, dns: vec![] })
 }
 
-/// A TCP segment with these flags, or a datagram. What is not on the network goes by the gateway.
+/// Builds a TCP segment with `flags`, or a UDP datagram. An outside address gets the gateway's MAC.
 fn frame(protocol: Protocol, flags: u8, from: End, to: End) -> Vec<u8> {
     let number = match protocol {
         Protocol::Tcp => 6,

@@ -51,10 +51,10 @@ enum Event {
     Tick,
 }
 
-/// Why a connection did not close in order.
+/// The reason that a connection did not close cleanly.
 enum Failure {
     Reset,
-    /// The guest is gone, or another gateway has the flow and must not be disturbed.
+    /// The guest was removed, or another gateway took over the flow and must not see a reset.
     Removed,
 }
 
@@ -136,7 +136,8 @@ impl Input {
                 copied = &mut copying => break copied,
                 event = self.next() => event?,
             };
-            // A reset is normally read behind the guest's data, but nothing may be reading.
+            // A pending reset is normally reported by a read, but no read may be in progress. Poll
+            // the socket error instead.
             let is_unread =
                 event == Event::Tick || (event == Event::Reset && guest_has_ended.get());
             if is_unread && guest.take_error()?.is_some() {

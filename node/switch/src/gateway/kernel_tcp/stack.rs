@@ -26,7 +26,7 @@ const TAP: &str = "guests";
 const TAP_ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 168, 0, 1);
 /// The address of every guest in the namespace.
 pub const GUEST: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 168, 0, 2)), 1024);
-/// All of this /8 is local. Flows use [`ADDRESSES`] of it in turn.
+/// Start of the local /8. Flows are assigned its first [`ADDRESSES`] addresses round-robin.
 const FIRST_LOCAL: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 1);
 const ADDRESSES: u32 = 16_000_000;
 /// The length of a TCP header without options.
@@ -44,11 +44,12 @@ pub struct KernelStack {
 #[derive(Default)]
 struct Table {
     next: u32,
-    /// By local address, with the last TCP header that was sent to the guest.
+    /// Flows by local address, each with the last TCP header sent to the guest.
     flows: HashMap<IpAddr, (Flow, Option<[u8; HEADER]>)>,
 }
 
-/// The translation of one flow. Once it is dropped, the guest hears nothing more from the socket.
+/// The address translation of one flow. After it is dropped, the socket's segments do not reach the
+/// guest.
 pub struct Translation {
     stack: Arc<KernelStack>,
     /// The translated flow, oriented for building packets to the socket.
@@ -59,7 +60,8 @@ impl KernelStack {
     /// Needs CAP_SYS_ADMIN and CAP_NET_ADMIN.
     pub async fn open(datapath: &Arc<Datapath>) -> io::Result<Arc<KernelStack>> {
         let host_namespace = File::open(CURRENT_NAMESPACE)?;
-        // A process in a user namespace may be allowed to leave, but not to return.
+        // Check `setns` first: a process in a user namespace may be able to leave its network
+        // namespace but not to return.
         move_into_link_name_space(host_namespace.as_fd(), None)?;
         // SAFETY: only unsharing the file table is unsafe.
         #[expect(unsafe_code, reason = "rustix has no safe unshare")]
@@ -68,7 +70,8 @@ impl KernelStack {
         }
         let (namespace, tap, socket, (connection, netlink, _)) =
             then_return(&host_namespace, || {
-                // A frozen VM keeps connections with data in flight for eight hours.
+                // Retransmit for eight hours, so that a frozen VM keeps connections with data in
+                // flight.
                 std::fs::write("/proc/sys/net/ipv4/tcp_retries2", "255")?;
                 let (namespace, tap) = (File::open(CURRENT_NAMESPACE)?, Trunk::with_offloads(TAP)?);
                 Ok((namespace, Arc::new(tap), TcpSocket::new_v4()?, rtnetlink::new_connection()?))
@@ -149,7 +152,7 @@ impl Table {
             let address = Ipv4Addr::from_bits(FIRST_LOCAL.to_bits() + self.next).into();
             if let Entry::Vacant(vacant) = self.flows.entry(address) {
                 vacant.insert((flow, None));
-                // The kernel searches all sockets of a port when it binds one.
+                // Vary the port too, because `bind` scans all sockets that share a port.
                 return SocketAddr::new(address, self.next as u16 | 0x8000);
             }
         }
@@ -208,7 +211,7 @@ fn translated(flow: &Flow, segment: &[u8]) -> Option<Vec<u8>> {
 fn then_return<T>(namespace: &File, work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
     let result = work();
     if let Err(error) = move_into_link_name_space(namespace.as_fd(), None) {
-        // Outbound connections would reach the sockets of other tenants.
+        // In the wrong namespace, outbound connections would reach the sockets of other tenants.
         tracing::error!(%error, "cannot return to the host's network namespace");
         std::process::abort();
     }

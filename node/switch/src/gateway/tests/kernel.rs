@@ -1,4 +1,4 @@
-//! The TCP tests again, with connections that the kernel terminates.
+//! Reruns the gateway's TCP tests with connections that the kernel terminates.
 
 use super::*;
 use berth_node_base::testing::is_alone;

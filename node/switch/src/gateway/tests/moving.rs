@@ -1,5 +1,4 @@
-//! A guest that goes on at another host, and what it had open before: two switches, and the tunnel
-//! between them.
+//! Tests that open flows survive a guest's migration, using two switches and a tunnel.
 
 use super::*;
 use crate::datapath::Task;
@@ -19,7 +18,7 @@ struct Host {
     _directory: tempfile::TempDir,
 }
 
-/// The guest's NIC socket, on either host.
+/// A mock driver that stands in for the guest's NIC socket on either host.
 struct Plug(UnboundedSender<(NetworkId, Ipv4Addr, Vec<u8>)>);
 
 impl Driver for Plug {
@@ -66,7 +65,7 @@ impl Host {
     }
 }
 
-/// The guest is on the first host, and a port of loopback leads to it there.
+/// Two hosts. The guest starts on the first host, with a published port on loopback.
 struct Cell {
     hosts: [Host; 2],
     port: u16,
@@ -85,7 +84,7 @@ impl Cell {
         cell
     }
 
-    /// Tells all where the guest is.
+    /// Updates both hosts with a state in which the guest runs on host `number`.
     fn place(&self, number: usize) {
         let at = self.hosts[number].tunnel.own();
         let port =
@@ -116,7 +115,7 @@ impl Cell {
             let hosts = self.hosts.iter().zip(1..);
             let hosts = hosts.map(|(it, id)| (HostId::from_bytes([id; 16]), it.tunnel.own()));
             state.directory.hosts = hosts.collect();
-            // Both hosts are this machine, and one of them can serve it.
+            // Both hosts share this machine, so only the first host listens on the port.
             if place == 0 {
                 state.directory.ports.insert(port, target.clone());
             }
@@ -134,7 +133,7 @@ impl Cell {
     }
 }
 
-/// The guest says something to its peer, and hears it back.
+/// Sends `message` from the guest to `peer` and back, and checks both directions.
 async fn speak(guest: &mut Guest, peer: &mut TcpStream, said: &[u8; 8]) {
     guest.until(|socket| socket.send_slice(said).ok().filter(|length| *length == 8)).await;
     let mut heard = [0; 8];
@@ -152,7 +151,7 @@ async fn speak(guest: &mut Guest, peer: &mut TcpStream, said: &[u8; 8]) {
 #[actix_rt::test]
 pub(super) async fn a_connection_to_the_outside_goes_on() {
     let mut cell = Cell::start().await;
-    // The hosts are at 127.0.0.1.
+    // Use 127.0.0.2, because 127.0.0.1 is the hosts' address and is blocked for guests.
     let listener = TcpListener::bind("127.0.0.2:0").await.unwrap();
     cell.guest.call(listener.local_addr().unwrap());
     cell.guest.until(|socket| socket.may_send().then_some(())).await;
@@ -197,7 +196,7 @@ async fn datagrams_go_on_from_the_same_address() {
         let received = timeout(WAIT_TIMEOUT, peer.recv_from(&mut [0; 16])).await.unwrap();
         seen.push(received.unwrap().1);
         cell.move_on();
-        // Nobody says anything meanwhile, so only a note can tell it.
+        // The flow is idle, so only a flow notice can create the return path.
         let told = async {
             while cell.hosts[1].gateway.passages.host(&flow).is_none() {
                 sleep(PAUSE).await;

@@ -1,9 +1,9 @@
-//! Published ports.
+//! Tests of published ports.
 
 use super::*;
 use std::net::UdpSocket as Holder;
 
-/// What the guest serves at its port 80, published at `port` of loopback.
+/// Publishes the guest's port 80 at `port` on loopback.
 fn published(mut state: NetworkState, protocol: Protocol, port: u16) -> NetworkState {
     let port = HostPort { protocol, port, address: Ipv4Addr::LOCALHOST };
     state.directory.ports.insert(port, target());
@@ -41,7 +41,7 @@ async fn connect(port: u16) -> TcpStream {
     timeout(WAIT_TIMEOUT, tried).await.expect("nobody serves the port")
 }
 
-/// Has a client say something to the guest, and the guest answer.
+/// Checks a request and response between a client and the guest through `port`.
 async fn check(guest: &mut Guest, port: u16) {
     kernel::choose_stack(&guest.wire.gateway).await;
     guest.listen(80);
@@ -69,7 +69,7 @@ async fn check(guest: &mut Guest, port: u16) {
             })
         })
         .await;
-    // The client is on loopback, where no guest could send an answer.
+    // The guest could not reply to a loopback client, so it sees the gateway's address.
     assert_eq!((caller, heard.as_slice()), (IpAddress::Ipv4(GATEWAY), b"question".as_slice()));
     assert_eq!(&client.await.unwrap(), b"answer");
 }
@@ -158,8 +158,8 @@ async fn a_port_that_another_host_serves_alone_stays_free() {
     check(&mut Guest::new(here, packets), alone).await;
 }
 
-/// Whether the kernel will ask a peer that is silent if it is there: for that it keeps a timer of
-/// its second kind.
+/// Whether the connection to `peer` has a keepalive timer, shown as timer type 02 in
+/// `/proc/net/tcp`.
 fn is_asked(peer: SocketAddr) -> bool {
     let SocketAddr::V4(peer) = peer else { panic!("the tests speak IPv4") };
     let peer = format!("{:08X}:{:04X}", u32::from_ne_bytes(peer.ip().octets()), peer.port());
@@ -186,7 +186,7 @@ async fn a_far_end_that_is_silent_is_asked_whether_it_is_there() {
     guest.until(|_| is_asked(caller).then_some(())).await;
 }
 
-/// Who is connected takes no answer from another address.
+/// The client's socket is connected, so it would ignore a reply from any other address.
 #[actix_rt::test]
 async fn datagrams_reach_the_guest_and_answers_come_from_whom_the_client_asked() {
     let holder = Holder::bind("0.0.0.0:0").unwrap();
@@ -202,7 +202,7 @@ async fn datagrams_reach_the_guest_and_answers_come_from_whom_the_client_asked()
         let client = tokio::net::UdpSocket::bind(own).await.unwrap();
         client.connect((asked, port)).await.unwrap();
         let packet = loop {
-            // The listener may not be there yet.
+            // The listener may not be bound yet.
             let _refused = client.send(b"question").await;
             if let Ok(Some((_, _, packet))) = timeout(PAUSE, packets.recv()).await {
                 break packet;
@@ -215,13 +215,13 @@ async fn datagrams_reach_the_guest_and_answers_come_from_whom_the_client_asked()
         gateway.take(Origin::Cable(CABLE.into()), NETWORK, &answer);
         let mut heard = [0; 16];
         let length = loop {
-            // Refusals of the first datagrams may still be told.
+            // The socket may still report ECONNREFUSED for the first datagrams.
             if let Ok(length) = timeout(WAIT_TIMEOUT, client.recv(&mut heard)).await.unwrap() {
                 break length;
             }
         };
         assert_eq!(&heard[..length], b"answer", "{asked}");
-        // It asked more than once if the listener was late.
+        // Discard the duplicates that were sent if the listener started late.
         while packets.try_recv().is_ok() {}
     }
 }
@@ -236,13 +236,13 @@ async fn a_guest_sees_its_client_where_it_can_answer_it() {
     };
     let first = speak("203.0.113.9:4000");
     assert_eq!(first.flow.remote, "203.0.113.9:4000".parse().unwrap());
-    // By another published port of the same guest.
+    // A second flow from this client endpoint, as through another published port of the guest.
     let second = speak("203.0.113.9:4000");
     assert_eq!(second.flow.remote.ip(), GATEWAY);
     for near in ["127.0.0.1:4000", "172.18.0.9:4000"] {
         assert_eq!(speak(near).flow.remote.ip(), GATEWAY, "{near}");
     }
-    // A guest, wherever it is.
+    // A client that is a guest always appears with the gateway's address.
     let third =
         published::connect_to_guest(&gateway.flows, FlowProtocol::Tcp, &target(), None).unwrap();
     assert_eq!(third.flow.remote.ip(), GATEWAY);
@@ -273,7 +273,7 @@ async fn a_reset_goes_through_a_port_that_a_guest_called() {
     let port = HostPort { protocol: Protocol::Tcp, port: 8080, address: GATEWAY };
     state.directory.ports.insert(port, target());
     let (gateway, packets) = gateway(state, host(1));
-    // It calls itself.
+    // The guest connects to its own published port.
     let mut guest = Guest::new(gateway, packets);
     let buffer = || SocketBuffer::new(vec![0; 4096]);
     let called = guest.sockets.add(Socket::new(buffer(), buffer()));

@@ -1,4 +1,4 @@
-//! Each row of what becomes of a packet at the gateway.
+//! Tests of how the gateway handles each kind of packet.
 
 use super::*;
 use crate::fabric::packet_filter::ROWS;
@@ -12,7 +12,7 @@ fn flow(kind: FlowProtocol, to: &str) -> Flow {
     Flow { kind, network: NETWORK, guest: guest_beside(remote), remote }
 }
 
-/// Port 8080 of all addresses leads to a guest elsewhere.
+/// The target of wildcard port 8080: a guest on another host.
 fn target() -> PortTarget {
     let address = Ipv4Addr::new(10, 128, 0, 2);
     PortTarget {
@@ -33,7 +33,7 @@ fn answer(change: impl FnOnce(&mut NetworkState), kind: FlowProtocol, to: &str) 
     state.directory.ports.insert(port, target());
     state.closed.insert("198.51.100.7".parse().unwrap());
     state.closed_subnets.insert("198.51.100.64/28".parse().unwrap());
-    // One of the cluster, and one of another.
+    // Host 2 is in this cluster, and host 9 is in another cluster.
     let hosts = [(2, "10.1.0.2"), (9, "10.1.0.9")].map(|(number, second)| {
         let first = host(number).address.ip();
         let all = [first, second.parse().unwrap()].into();
@@ -127,7 +127,8 @@ fn what_comes_in_the_name_of_another_is_refused() {
     let rules = GatewayRules::new(&Fabric::new(state, Some(host(1))), false);
     let mut flow = flow(FlowProtocol::Tcp, "[2001:db8::9]:443");
     assert_eq!(rules.answer(CABLE, &flow, |_| false), FlowVerdict::Outside);
-    // Its end is the guest's, and answers would go there.
+    // The prefix is wrong, but the last four bytes are the guest's, so replies would reach the
+    // guest.
     flow.guest = "[fd00:2::ac12:2]:40000".parse().unwrap();
     assert_eq!(rules.answer(CABLE, &flow, |_| false), FlowVerdict::Refused);
 }
@@ -142,14 +143,15 @@ fn a_host_without_a_way_out_serves_ports_still() {
     );
 }
 
-/// What the gateway says to a packet of the guest.
+/// Sends a guest's packet to a new gateway and returns the reply.
 async fn said(packet: &[u8]) -> Vec<u8> {
     let (gateway, mut packets) = gateway(state(), host(1));
     gateway.take(Origin::Cable(CABLE.into()), NETWORK, packet);
     timeout(WAIT_TIMEOUT, packets.recv()).await.expect("no answer").unwrap().2
 }
 
-/// From the guest: the other way round than the gateway writes them.
+/// Returns a flow with swapped endpoints, so that the packet builders produce packets from the
+/// guest.
 fn from_guest(kind: FlowProtocol, to: impl Into<SocketAddr>) -> Flow {
     let to = to.into();
     Flow { kind, network: NETWORK, guest: to, remote: guest_beside(to) }
@@ -157,7 +159,7 @@ fn from_guest(kind: FlowProtocol, to: impl Into<SocketAddr>) -> Flow {
 
 #[actix_rt::test]
 async fn names_are_resolved() {
-    // One question with the number 7: the address of `web`.
+    // A query with id 7 for the A record of `web`.
     let mut query = vec![0, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     query.extend_from_slice(b"\x03web\0\0\x01\0\x01");
     let packet = from_guest(FlowProtocol::Udp, SocketAddrV4::new(GATEWAY, 53));
@@ -215,7 +217,7 @@ pub(super) async fn the_outside_is_reached_by_ipv6() {
     assert_eq!(&heard, b"hello");
 }
 
-/// Datagrams of any length, and answers that are as long.
+/// Includes a datagram that needs fragmentation in both directions.
 #[actix_rt::test]
 async fn datagrams_go_out_and_answers_come_back() {
     for (own, length) in [("127.0.0.1:0", 8), ("127.0.0.1:0", 40_000), ("[::1]:0", 1000)] {

@@ -1,6 +1,6 @@
 //! Netlink messages for nftables, and the socket that sends them.
 //!
-//! A batch is applied atomically. [`super::Filter`] decides its contents.
+//! A batch is applied atomically. [`super::NftFilter`] decides its contents.
 
 use super::expressions::{NftRule, number};
 use super::rules::{BRIDGE, Chain, HOST};
@@ -21,17 +21,20 @@ use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_NETFILTER};
 use rustix::net::sockopt::{set_socket_send_buffer_size, set_socket_send_buffer_size_force};
 use std::io;
 
-/// Of both tables: one of frames, one of packets for this host.
+/// The name of both tables: the bridge table for frames and the inet table for packets to this
+/// host.
 const TABLE: &str = "berth";
-/// Attributes have lengths of 16 bits: so many elements fit into one at any rate.
+/// Maximum set elements per message, so that the list fits the 16-bit length of a netlink
+/// attribute.
 const ELEMENTS_AT_ONCE: usize = 256;
-/// A batch is one datagram: elements of some ten thousand machines.
+/// Send buffer size. A batch is a single datagram, and may hold the elements of tens of thousands
+/// of VMs.
 const BATCH_MAX: usize = 16 << 20;
 const ANSWERS_MAX: usize = 64 << 10;
-/// For so long the kernel remembers what it put into a set, in milliseconds.
+/// Timeout of the elements that the kernel adds to a dynamic set, in milliseconds.
 const MEMORY: u64 = 60_000;
 const MEMORY_SIZE: u32 = 1 << 20;
-/// Of a batch: whose messages it has.
+/// The netfilter subsystem id of nftables, which the batch delimiters carry.
 const NFTABLES: u16 = 10;
 const POLICY_ACCEPT: u32 = 1;
 
@@ -59,7 +62,8 @@ pub fn no_tables() -> Vec<NftMessage> {
 }
 
 pub fn set(set: &Set) -> NftMessage {
-    // The id is for rules of the same batch that name it so. Ours use names.
+    // The id only matters to rules that refer to a set of the same batch by id. berth's rules use
+    // names.
     let mut attributes = vec![
         SetAttribute::Table(TABLE.to_owned()),
         SetAttribute::Name(set.name.to_owned()),
@@ -105,7 +109,7 @@ pub fn chain(chain: &Chain) -> NftMessage {
     request(chain.family, NLM_F_CREATE, NfTablesMessage::NewChain(ChainMessage { attributes }))
 }
 
-/// Of all chains.
+/// Removes the rules of all chains in both tables.
 pub fn no_rules() -> Vec<NftMessage> {
     let rules = |family| {
         let attributes = vec![RuleAttribute::Table(TABLE.to_owned())];
@@ -114,7 +118,7 @@ pub fn no_rules() -> Vec<NftMessage> {
     vec![rules(BRIDGE), rules(HOST)]
 }
 
-/// The last of its chain.
+/// Appends a rule to its chain.
 pub fn rule(chain: &Chain, rule: &NftRule) -> NftMessage {
     let mut attributes = vec![
         RuleAttribute::Table(TABLE.to_owned()),
@@ -158,7 +162,8 @@ fn named(set: &Set) -> Vec<SetElementList> {
     vec![SetElementList::Table(TABLE.to_owned()), SetElementList::Set(set.name.to_owned())]
 }
 
-/// `whole`: with what an element has beside its key.
+/// Builds a message that lists set elements. `with_data` includes each element's port or rate
+/// limit.
 fn listed(set: &Set, elements: &[(&Vec<u8>, &ElementData)], whole: bool) -> SetElementMessage {
     let element = |(key, worth): &(&Vec<u8>, &ElementData)| {
         let mut attributes = vec![SetElementAttribute::Key(DataAttribute::Value(key.to_vec()))];
@@ -179,7 +184,7 @@ fn listed(set: &Set, elements: &[(&Vec<u8>, &ElementData)], whole: bool) -> SetE
     SetElementMessage { attributes }
 }
 
-/// True of what is above it.
+/// Builds a `limit` expression that matches traffic above `limit`.
 fn above(limit: Limit) -> Expressions {
     const RATE: u16 = 1;
     const SECONDS: u16 = 2;
@@ -209,7 +214,7 @@ fn value(bytes: &[u8]) -> DefaultNla {
     DefaultNla::new(VALUE, bytes.to_vec())
 }
 
-/// Lengths of a key's parts: ranges are looked up part by part.
+/// Describes the field lengths of a concatenated key. The kernel looks up ranges field by field.
 fn fields(key: &[NftKeyType]) -> Vec<DefaultNla> {
     const FIELD: u16 = 1;
     const LENGTH: u16 = 1;
@@ -222,8 +227,7 @@ fn fields(key: &[NftKeyType]) -> Vec<DefaultNla> {
     key.iter().map(field).collect()
 }
 
-/// What `nft` wants to know to print a set as people write it: of its keys, and of what they lead
-/// to.
+/// Encodes the byte order of a set's keys and values, which `nft` needs to print the set correctly.
 fn byte_orders(set: &Set) -> Vec<u8> {
     const KEYS: u8 = 0;
     const VALUES: u8 = 1;
@@ -242,7 +246,7 @@ fn byte_orders(set: &Set) -> Vec<u8> {
     orders.iter().flat_map(|(of, order)| [*of, 4].into_iter().chain(order.to_ne_bytes())).collect()
 }
 
-/// Of a rule, as `nft` writes it.
+/// Encodes a rule comment as user data in the format of `nft`.
 fn comment(text: &str) -> Vec<u8> {
     const COMMENT: u8 = 0;
     let length = u8::try_from(text.len() + 1).expect("reasons are words");
@@ -252,7 +256,7 @@ fn comment(text: &str) -> Vec<u8> {
 /// A netlink socket to nftables.
 pub struct NftSocket {
     socket: Socket,
-    /// Of the last message.
+    /// Sequence number of the last message sent.
     sequence: u32,
 }
 
@@ -261,16 +265,17 @@ impl NftSocket {
         let mut socket = Socket::new(NETLINK_NETFILTER)?;
         socket.bind_auto()?;
         socket.connect(&SocketAddr::new(0, 0))?;
-        // Else errors come with the whole of what they are of.
+        // Without this option, each error echoes the entire request.
         socket.set_cap_ack(true)?;
         if set_socket_send_buffer_size_force(&socket, BATCH_MAX).is_err() {
-            // In a user namespace not even root may: there are few machines, too.
+            // Forcing the size is not permitted in a user namespace, where there are few VMs
+            // anyway.
             set_socket_send_buffer_size(&socket, BATCH_MAX)?;
         }
         Ok(NftSocket { socket, sequence: 0 })
     }
 
-    /// All of it, or nothing.
+    /// Applies the requests as one atomic batch.
     pub fn commit(&mut self, requests: Vec<NftMessage>) -> io::Result<()> {
         if requests.is_empty() {
             return Ok(());
@@ -296,7 +301,7 @@ impl NftSocket {
         }
     }
 
-    /// Whether nobody removed the tables.
+    /// Whether both tables exist in the kernel.
     pub fn has_tables(&mut self) -> io::Result<bool> {
         for family in [BRIDGE, HOST] {
             let attributes = vec![TableAttribute::Name(TABLE.to_owned())];
@@ -310,7 +315,7 @@ impl NftSocket {
         Ok(true)
     }
 
-    /// The attributes of each rule.
+    /// Returns the raw netlink attributes of each rule in both tables.
     pub fn rules(&mut self) -> io::Result<Vec<Vec<u8>>> {
         let mut rules = Vec::new();
         for family in [BRIDGE, HOST] {
@@ -352,7 +357,8 @@ impl NftSocket {
         message.serialize(&mut bytes[start..]);
     }
 
-    /// Never waits: the kernel has worked before `send` comes back, and what it says is there.
+    /// Sends requests and collects the responses. Never blocks, because the kernel queues all
+    /// responses before `send` returns.
     fn exchange(&self, bytes: &[u8]) -> io::Result<Vec<NftResponse>> {
         self.socket.send(bytes, 0)?;
         let mut all = Vec::new();
@@ -367,7 +373,7 @@ impl NftSocket {
     }
 }
 
-/// Of a batch.
+/// Builds the begin or end message of a batch.
 fn edge(message: ControlMessage) -> NetfilterMessage {
     let header = NetfilterHeader::new(NetfilterProtoFamily::Unspec, 0, NFTABLES);
     NetfilterMessage::new(header, message)
@@ -390,9 +396,9 @@ impl NftResponse {
 }
 
 fn answers(mut bytes: &[u8]) -> Vec<NftResponse> {
-    /// Of all netlink messages, which their lengths count.
+    /// Size of the netlink header, which is included in a message's length.
     const HEAD: usize = 16;
-    /// Of nftables, before the attributes: the family, a version and an id.
+    /// Size of `nfgenmsg`, which precedes the attributes: family, version and resource id.
     const FAMILY: usize = 4;
     let mut answers = Vec::new();
     while let Ok(message) = NetlinkBuffer::new_checked(bytes) {

@@ -3,14 +3,14 @@
 use netlink_packet_core::{NLA_HEADER_SIZE, NlasIterator};
 use std::collections::BTreeMap;
 
-/// Attributes, each by where it stands.
+/// Netlink attribute types of a rule, an expression and a counter.
 const RULE_EXPRESSIONS: u16 = 4;
 const RULE_COMMENT: u16 = 7;
 const EXPRESSION_NAME: u16 = 1;
 const EXPRESSION_DATA: u16 = 2;
 const COUNTER_PACKETS: u16 = 2;
 
-/// Packets by comments of rules, from the attributes of each rule.
+/// Sums the packet counters by rule comment, given the raw attributes of each rule.
 pub fn packets(rules: &[Vec<u8>]) -> BTreeMap<String, u64> {
     let mut all = BTreeMap::new();
     for (comment, packets) in rules.iter().filter_map(|rule| counted(rule)) {
@@ -20,7 +20,7 @@ pub fn packets(rules: &[Vec<u8>]) -> BTreeMap<String, u64> {
 }
 
 fn counted(rule: &[u8]) -> Option<(String, u64)> {
-    // Its kind, its length, and a 0 at its end.
+    // A comment is encoded as a type byte, a length byte and NUL-terminated text.
     let [_, _, comment @ .., 0] = attribute(rule, RULE_COMMENT)? else { return None };
     let mut steps = attributes(attribute(rule, RULE_EXPRESSIONS)?);
     let packets = steps.find_map(|(_, step)| {
@@ -46,7 +46,7 @@ fn attributes(bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
 mod tests {
     use super::*;
 
-    /// A rule as the kernel told it.
+    /// The attributes of a rule, captured from a kernel response.
     const RULE: &str = "\
         b400048024000100090001006d6574610000000014000200080002000000000608000100000000013000\
         01000b0001006c6f6f6b757000002000020009000100736c6f7700000000080002000000000108000500\

@@ -1,7 +1,7 @@
 //! The building blocks of rules: frame fields compared with values and sets. Pure.
 //!
 //! ```text
-//! rule().is(KIND, IP).not_among(&[OUT_OF, FROM_ADDRESS], "fellows").lost(Lost::Trust)
+//! rule().is(ETHERTYPE, IP).not_in_set(&[IIFNAME, FROM_ADDRESS], "fellows").count_and_drop(reason)
 //! ether type ip iifname . ip saddr != @fellows counter drop comment "trust"
 //! ```
 //!
@@ -15,16 +15,16 @@ use netlink_packet_netfilter::nftables::{
     Operator, Payload, Register, Verdict, VerdictAttribute,
 };
 
-/// Heads that offsets count from.
+/// Payload bases: the headers that offsets are relative to.
 const LINK: u32 = 0;
 const NETWORK: u32 = 1;
 const TRANSPORT: u32 = 2;
-/// The first register of one word; there are 16.
+/// The first of the 16 four-byte registers.
 const WORDS: u32 = 8;
 const WORD: u32 = 4;
-/// Interfaces have names of at most 15 bytes, and a 0.
+/// Size of an interface name: up to 15 bytes and a NUL.
 pub const NAME: u32 = 16;
-/// The lookup is true if nothing is found.
+/// Lookup flag that makes the expression match if the key is absent.
 const INVERTED: u32 = 1;
 const DROP: Verdict = Verdict::Other(0);
 const ACCEPT: Verdict = Verdict::Other(1);
@@ -41,7 +41,7 @@ pub enum FrameField {
         offset: u32,
         length: u32,
     },
-    /// Of the IPv6 head that fragments have.
+    /// A field of the IPv6 fragment header.
     ReadFragment {
         offset: u32,
         length: u32,
@@ -68,13 +68,13 @@ pub const TO_PORT: FrameField = FrameField::Read { base: TRANSPORT, offset: 2, l
 pub const UDP_CHECKSUM: FrameField = FrameField::Read { base: TRANSPORT, offset: 6, length: 2 };
 pub const TCP_FLAGS: FrameField = FrameField::Read { base: TRANSPORT, offset: 13, length: 1 };
 pub const ICMP_TYPE: FrameField = FrameField::Read { base: TRANSPORT, offset: 0, length: 1 };
-/// Whose MAC a neighbour announces.
+/// The target address of an IPv6 neighbour advertisement.
 pub const ND_TARGET: FrameField = FrameField::Read { base: TRANSPORT, offset: 8, length: 16 };
 
 /// A sequence of expressions, evaluated until one does not match.
 pub struct NftRule {
     pub steps: Vec<Expressions>,
-    /// Why it drops frames, if it counts them.
+    /// The drop reason, if the rule counts the frames that it drops.
     pub lost: Option<DropReason>,
 }
 
@@ -91,7 +91,7 @@ impl NftRule {
         self.step(part.load(0)).compare(Operator::NotEqual, value)
     }
 
-    /// Some bit of these.
+    /// Matches if any of `bits` is set in the field.
     pub fn has(self, part: FrameField, bits: &[u8]) -> NftRule {
         self.masked_is_not(part, bits, &vec![0; bits.len()])
     }
@@ -122,7 +122,7 @@ impl NftRule {
         ]))
     }
 
-    /// Puts the key into a set, or makes it young again there.
+    /// Adds the key to a dynamic set, or refreshes its timeout.
     pub fn remember(self, key: &[FrameField], set: &str) -> NftRule {
         const SET_NAME: u16 = 1;
         const OPERATION: u16 = 3;
@@ -139,8 +139,8 @@ impl NftRule {
         })
     }
 
-    /// Writes what the map has for the key into `port`. `checksum` is where the protocol has one that
-    /// is to be right again.
+    /// Rewrites `port` to the value that `map` has for the key. `checksum` is the offset of the
+    /// transport checksum to update, if any.
     pub fn renumber(
         self,
         key: &[FrameField],
@@ -169,7 +169,7 @@ impl NftRule {
         self.end(ACCEPT, None)
     }
 
-    /// Goes on behind this rule when that chain has ended.
+    /// Calls `chain`. Unlike `goto`, evaluation then resumes after this rule.
     pub fn jump(self, chain: &str) -> NftRule {
         self.end(Verdict::Jump, Some(chain))
     }
@@ -254,7 +254,7 @@ impl FrameField {
                 const HEAD: u16 = 2;
                 const OFFSET: u16 = 3;
                 const LENGTH: u16 = 4;
-                /// The protocol number of that head.
+                /// The protocol number of the IPv6 fragment header.
                 const FRAGMENT_HEAD: u8 = 44;
                 Expressions::Other {
                     expression_type: "exthdr".to_owned(),
@@ -274,7 +274,7 @@ fn register(word: u32) -> Register {
     Register::from(WORDS + word)
 }
 
-/// An attribute; the kernel wants the highest byte first.
+/// Builds a 32-bit attribute in big-endian order, as nftables expects.
 pub fn number(kind: u16, value: u32) -> DefaultNla {
     DefaultNla::new(kind, value.to_be_bytes().to_vec())
 }

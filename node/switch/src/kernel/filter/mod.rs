@@ -13,8 +13,8 @@
 //! - The filter stays in force while no berth process is running.
 //!
 //! The `nft` program is not used. Nothing prevents another program from flushing all tables, as
-//! firewall services do when they start. All traffic is then allowed until [`NftFilter::follow`] is
-//! called, so poll [`NftFilter::is_there`].
+//! firewall services do when they start. All traffic is then allowed until [`NftFilter::apply`] is
+//! called, so poll [`NftFilter::is_installed`].
 
 mod batch;
 mod counters;
@@ -32,33 +32,33 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 /// The desired filter configuration for all VMs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FilterSpec {
-    /// By names of their taps.
+    /// The filter configuration of each VM, by tap name.
     pub machines: BTreeMap<String, NicFilterSpec>,
     pub trunks: BTreeSet<String>,
-    /// Beside these, interfaces of which no frame is for the host itself: others that are ports of
-    /// our bridges, and our ports of the host's.
+    /// Further interfaces whose frames must not reach the host: the other ports of berth's bridges,
+    /// and berth's ports on the host's bridges.
     pub sealed: BTreeSet<String>,
-    /// Its port, and the hosts that may send there.
+    /// The VXLAN port, and the hosts that may send to it.
     pub vxlan: Option<(u16, BTreeSet<IpAddr>)>,
 }
 
 /// The filter configuration of one VM's first NIC. The MAC addresses cover all of its NICs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NicFilterSpec {
-    /// Of all its NICs: frames of the others pass with tags.
+    /// The MACs of all the VM's NICs. Frames of additional NICs pass with VLAN tags.
     pub macs: BTreeSet<[u8; 6]>,
-    /// `None`: it sends nothing without a tag.
+    /// The permitted source MAC and addresses. `None` if the VM may send no untagged frames.
     pub sender: Option<([u8; 6], Ipv4Addr, Option<Ipv6Addr>)>,
     pub trust: Trust,
-    /// Published ports of its own address, and the container's behind them.
+    /// Maps each published port on the NIC's address to its container port.
     pub ports: BTreeMap<(Protocol, u16), u16>,
-    /// The subnet of its network, if others there are to it something else than the outside: with
-    /// level peers it speaks with them alone, with level outbound, on a network that has a gateway
-    /// of ours, never with them. Else `None`.
+    /// The network's subnet, if the trust level treats peers differently from the outside. Level
+    /// `peers` allows only this subnet. Level `outbound` blocks it on a network with a berth
+    /// gateway.
     pub fellows: Option<Subnet>,
     /// The address is a DHCP lease, and other servers may respond to a renewal.
     pub lent: bool,
-    /// What it sends to all goes past the switch, which bounds that of the others.
+    /// The VM's broadcasts bypass the switch and its rate limit, so nftables must limit them.
     pub asks: bool,
     pub rates: Rates,
 }
@@ -66,28 +66,28 @@ pub struct NicFilterSpec {
 /// The nftables filter in the kernel.
 pub struct NftFilter {
     line: NftSocket,
-    /// `None`: nobody knows what the kernel has.
+    /// The set elements in the kernel, or `None` if they are unknown.
     held: Option<Elements>,
 }
 
 impl NftFilter {
-    /// Makes the tables if they are not there. What an earlier switch put into them counts until
-    /// [`NftFilter::follow`].
+    /// Creates the tables if they are missing. The rules of a previous switch stay in force until
+    /// [`NftFilter::apply`].
     pub fn open() -> io::Result<NftFilter> {
         let mut line = NftSocket::open()?;
         line.commit(batch::tables())?;
         Ok(NftFilter { line, held: None })
     }
 
-    /// One transaction of what is new. An error leaves the kernel as it was; the next call begins
-    /// anew.
+    /// Applies the changes in one transaction. After an error, the kernel is unchanged and the next
+    /// call rewrites the whole configuration.
     pub fn follow(&mut self, guards: &FilterSpec) -> io::Result<()> {
         let wanted = sets::elements(guards);
         let is_there = self.is_there();
         match self.held.take().filter(|_| is_there) {
             Some(held) => self.line.commit(changes(&held, &wanted))?,
             None => match self.line.commit(whole(&wanted)) {
-                // A set of another release has another shape.
+                // Another release defined a set with the same name and a different type.
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
                     let anew = batch::tables().into_iter().chain(batch::no_tables());
                     self.line.commit(anew.chain(whole(&wanted)).collect())?;
@@ -99,19 +99,20 @@ impl NftFilter {
         Ok(())
     }
 
-    /// Whether nobody has removed the tables.
+    /// Whether both tables still exist in the kernel.
     pub fn is_there(&mut self) -> bool {
         self.line.has_tables().unwrap_or(false)
     }
 
-    /// Frames since this filter first followed, by the comment of the rule that dropped them: one of
-    /// [`berth_metrics::node::SWITCH_LOSSES`].
+    /// Returns the frames dropped since the rules were installed, keyed by the rule's comment: a
+    /// reason from [`berth_metrics::node::SWITCH_LOSSES`].
     pub fn dropped(&self) -> io::Result<BTreeMap<String, u64>> {
         Ok(counters::packets(&NftSocket::open()?.rules()?))
     }
 }
 
-/// All but what the kernel itself remembers, whatever is there.
+/// Builds a batch that replaces the whole configuration, except for the UDP peers that the kernel
+/// recorded.
 fn whole(wanted: &Elements) -> Vec<NftMessage> {
     let chains = rules::chains();
     let mut requests = batch::tables();
@@ -126,21 +127,21 @@ fn whole(wanted: &Elements) -> Vec<NftMessage> {
     requests
 }
 
-/// From what the sets hold to what they are to hold.
+/// Builds the messages that change the set elements from `installed` to `desired`.
 fn changes(held: &Elements, wanted: &Elements) -> Vec<NftMessage> {
     let none = BTreeMap::new();
     let mut requests = Vec::new();
     for set in SETS {
         let held = held.get(set.name).unwrap_or(&none);
         let wanted = wanted.get(set.name).unwrap_or(&none);
-        // An element whose key stays and whose worth does not goes, and comes again.
+        // An element whose value changed is removed and added again.
         requests.extend(batch::remove(set, &missing(held, wanted)));
         requests.extend(batch::put(set, &missing(wanted, held)));
     }
     requests
 }
 
-/// What `there` has and `here` has not.
+/// Returns the elements of `left` that are missing or different in `right`.
 fn missing<'a>(
     there: &'a BTreeMap<Vec<u8>, ElementData>,
     here: &BTreeMap<Vec<u8>, ElementData>,

@@ -20,9 +20,9 @@ use berth_model::network::GATEWAY_MAC;
 use netlink_packet_netfilter::NetfilterProtoFamily;
 use netlink_packet_netfilter::nftables::InetHookNumber;
 
-/// Of frames that bridges carry.
+/// Family of the table that filters bridged frames.
 pub const BRIDGE: NetfilterProtoFamily = NetfilterProtoFamily::Bridge;
-/// Of packets for this host.
+/// Family of the table that filters packets addressed to this host.
 pub const HOST: NetfilterProtoFamily = NetfilterProtoFamily::Inet;
 
 /// EtherTypes.
@@ -30,30 +30,30 @@ const IP: &[u8] = &[0x08, 0x00];
 const ARP: &[u8] = &[0x08, 0x06];
 const IP6: &[u8] = &[0x86, 0xdd];
 const TAGGED: &[u8] = &[0x81, 0x00];
-/// Broadcast and multicast have this bit in their MACs.
+/// Mask of the group bit, which is set in broadcast and multicast MACs.
 const GROUP: &[u8] = &[1, 0, 0, 0, 0, 0];
-/// Protocols in IP.
+/// IP protocol numbers.
 const TCP: &[u8] = &[6];
 const UDP: &[u8] = &[17];
 const ICMP: &[u8] = &[1];
 const ICMP6: &[u8] = &[58];
-/// Messages of ICMP, and of ICMPv6.
+/// ICMP and ICMPv6 message types.
 const ECHO: &[u8] = &[8];
 const ECHO6: &[u8] = &[128];
 const ROUTER: &[u8] = &[134];
 const NEIGHBOUR: &[u8] = &[136];
 const REDIRECT: &[u8] = &[137];
 const SOLICITATION: &[u8] = &[135];
-/// Ports of DHCP.
+/// DHCP ports.
 const SERVER: &[u8] = &[0, 67];
 const CLIENT: &[u8] = &[0, 68];
-/// Of a datagram that has no checksum.
+/// The checksum field of a UDP datagram without a checksum.
 const NONE: &[u8] = &[0, 0];
 
 pub struct Chain {
     pub family: NetfilterProtoFamily,
     pub name: &'static str,
-    /// Where the kernel calls it, and when among others there; else other chains do.
+    /// The hook and priority of a base chain. `None` for a chain that only other chains call.
     pub hook: Option<(InetHookNumber, i32)>,
     pub rules: Vec<NftRule>,
 }
@@ -82,7 +82,8 @@ pub fn chains() -> Vec<Chain> {
 
 fn prerouting() -> Vec<NftRule> {
     vec![
-        // Else a station on the building's network passes for our gateway, which all levels trust.
+        // Stop devices on an external network from spoofing the gateway's MAC, which all trust
+        // levels accept.
         rule().is(FROM_MAC, &GATEWAY_MAC).not_among(&[OUT_OF], "trunks").lost(DropReason::Mac),
         rule().among(&[OUT_OF], "machines").jump("machine"),
     ]
@@ -91,7 +92,7 @@ fn prerouting() -> Vec<NftRule> {
 fn machine() -> Vec<NftRule> {
     let mut rules = vec![
         rule().not_among(&[OUT_OF, FROM_MAC], "macs").lost(DropReason::Mac),
-        // Of other NICs than the first: the switch looks at them.
+        // Tagged frames come from additional NICs, and the switch filters them.
         rule().is(KIND, TAGGED).accept(),
         rule().has(TO_MAC, GROUP).among(&[OUT_OF], "loud").lost(DropReason::TooMany),
         rule().differs(KIND, ARP).among(&[OUT_OF], "slow_out").lost(DropReason::Full),
@@ -107,7 +108,7 @@ fn machine() -> Vec<NftRule> {
         rule().among(&[OUT_OF], "closed").lost(DropReason::Trust),
         initiates_inside(IP).lost(DropReason::Trust),
         initiates_inside(IP6).differs(PROTOCOL, ICMP6).lost(DropReason::Trust),
-        // The gateway is found by it.
+        // Neighbour solicitations must pass, so that the guest can find the gateway.
         initiates_inside(IP6)
             .is(PROTOCOL, ICMP6)
             .differs(ICMP_TYPE, SOLICITATION)
@@ -122,14 +123,16 @@ fn machine() -> Vec<NftRule> {
     rules
 }
 
-/// The host answers ARP for each of its addresses on each of its interfaces, bridges too: without
-/// this a guest, here or behind a vxlan, reaches all that the host serves.
+/// Drops guest traffic to the host. The host answers ARP for all its addresses on every interface,
+/// including bridges, so local guests and guests behind a VXLAN could otherwise reach the host's
+/// services.
 fn input() -> Vec<NftRule> {
     vec![rule().among(&[OUT_OF], "sealed").dropped()]
 }
 
-/// Without these a frame comes out at another machine of the first NIC's network, which takes it
-/// for one of the network that has the tag there. Bridges of others may carry tags as they like.
+/// Allows tagged frames only between a VM and a trunk. Otherwise another VM on the bridge would
+/// receive a tagged frame as traffic of a different network. Bridges that berth does not own are
+/// unaffected.
 fn forward() -> Vec<NftRule> {
     let tagged = || rule().is(KIND, TAGGED);
     vec![
@@ -148,15 +151,15 @@ fn guarded() -> Vec<NftRule> {
         rule().differs(KIND, IP).differs(KIND, IP6).accept(),
         rule().among(&[INTO], "slow_into").lost(DropReason::Full),
         rule().among(&[INTO], "closed").lost(DropReason::Trust),
-        // The switch has looked at it.
+        // The switch has already filtered frames from the gateway.
         rule().is(FROM_MAC, &GATEWAY_MAC).accept(),
         rule().among(&[INTO], "open").goto("ports"),
-        // The reply to a renewal may come from a server other than the one that granted the lease.
+        // A different DHCP server may answer the renewal of a lease.
         udp(IP).is(FROM_PORT, SERVER).is(TO_PORT, CLIENT).among(&[INTO], "lent").accept(),
-        // Later fragments say nothing of ports, and are worth nothing without the first.
+        // Non-initial fragments have no ports, and are useless without the first fragment.
         rule().is(KIND, IP).has(FRAGMENT, &[0x1f, 0xff]).accept(),
         rule().is(KIND, IP6).has(FRAGMENT6, &[0xff, 0xf8]).accept(),
-        // All of TCP but the first packet of a connection: SYN without ACK.
+        // Accept all TCP segments except an initial SYN.
         rule().is(PROTOCOL, TCP).masked_is_not(TCP_FLAGS, &[0x12], &[0x02]).goto("ports"),
         udp(IP).among(&[INTO, FROM_ADDRESS, FROM_PORT, TO_PORT], "spoken").goto("ports"),
         udp(IP6).among(&[INTO, FROM_ADDRESS6, FROM_PORT, TO_PORT], "spoken6").goto("ports"),
@@ -177,30 +180,30 @@ fn icmp6() -> NftRule {
     rule().is(KIND, IP6).is(PROTOCOL, ICMP6)
 }
 
-/// Drops what does not come from whom it says.
+/// Drops frames with a spoofed source.
 fn sender(kind: &[u8], key: &[FrameField], set: &str) -> NftRule {
     rule().is(KIND, kind).not_among(key, set).lost(DropReason::Address)
 }
 
-/// Of one that speaks with the outside alone, to others on its network.
+/// Matches frames that a VM at trust level `outbound` sends to peers on its network.
 fn initiates_inside(kind: &[u8]) -> NftRule {
     rule().is(KIND, kind).among(&[OUT_OF], "outbound").differs(TO_MAC, &GATEWAY_MAC)
 }
 
-/// Drops what one that speaks with peers alone sends to others.
+/// Drops frames that a VM at trust level `peers` sends outside its subnet.
 fn leaves(kind: &[u8], to: FrameField, fellows: &str) -> NftRule {
     let sent = rule().is(KIND, kind).among(&[OUT_OF], "peers");
     sent.not_among(&[OUT_OF, to], fellows).lost(DropReason::Trust)
 }
 
-/// A machine tells its MAC for its own addresses alone. `nft` has no words for this rule.
+/// Drops neighbour advertisements for addresses that the VM does not own. `nft` has no syntax for
+/// this rule.
 fn announced() -> NftRule {
     let said = icmp6().is(ICMP_TYPE, NEIGHBOUR);
     said.not_among(&[OUT_OF, FROM_MAC, ND_TARGET], "senders6").lost(DropReason::Address)
 }
 
-/// Remembers whom a machine spoke with by UDP, but not more than a few of them a second: the set
-/// is everybody's.
+/// Records a VM's UDP peers. New peers are rate-limited, because all VMs share the set.
 fn track_udp(kind: &[u8], to: FrameField, set: &str) -> [NftRule; 2] {
     let key = [OUT_OF, to, TO_PORT, FROM_PORT];
     let udp = || rule().is(KIND, kind).is(PROTOCOL, UDP);
@@ -210,7 +213,7 @@ fn track_udp(kind: &[u8], to: FrameField, set: &str) -> [NftRule; 2] {
     ]
 }
 
-/// Gives a port the number that `map` has for it, if it has one.
+/// Rewrites a port to its value in `map`, if there is an entry.
 fn renumbered(interface: FrameField, port: FrameField, map: &str) -> [NftRule; 3] {
     let key = [interface, PROTOCOL, port];
     let udp = || rule().is(PROTOCOL, UDP);
@@ -221,7 +224,8 @@ fn renumbered(interface: FrameField, port: FrameField, map: &str) -> [NftRule; 3
     ]
 }
 
-/// Drops what comes to our vxlan from none of our hosts. `layer` is the number of IPv4 or IPv6.
+/// Drops VXLAN packets from unknown hosts. `layer` is the netfilter protocol number of IPv4 or
+/// IPv6.
 fn unknown_senders(layer: u8, from: FrameField, hosts: &str) -> NftRule {
     let arrived = rule().is(LAYER, &[layer]).is(PROTOCOL, UDP).among(&[TO_PORT], "vxlans");
     arrived.not_among(&[from], hosts).lost(DropReason::Mac)

@@ -13,14 +13,14 @@ use netlink_packet_netfilter::NetfilterProtoFamily;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// So many a machine begins to speak with by UDP: at once, and then each second.
+/// Rate limit on new UDP peers per VM.
 const UDP_PEER_RATE: Limit = Limit { each_second: 1000, at_once: 16_384, of: Unit::Packets };
-/// Frames to all that one machine may send into the building: as many as the switch lets through on
-/// networks of ours.
+/// Rate limit on a VM's broadcasts to an external network. It equals the switch's limit on berth
+/// networks.
 const TO_ALL: Limit = Limit { each_second: 200, at_once: 200, of: Unit::Packets };
-/// Of a limited machine's bytes so many pass at once: a few packets as large as they come.
+/// Burst size for a rate-limited VM, in bytes: a few maximum-size packets.
 const BYTES_AT_ONCE: u32 = 512 * 1024;
-/// IPv6 addresses of one link, and of groups on it: neighbours find each other by them.
+/// The IPv6 link-local unicast and multicast ranges, which neighbour discovery needs.
 const LINKS: Ipv6Range =
     (Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0), Ipv6Addr::new(0xfebf, !0, !0, !0, !0, !0, !0, !0));
 const GROUPS: Ipv6Range =
@@ -49,11 +49,11 @@ pub enum NftKeyType {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SetShape {
     Members,
-    /// Its elements go from one key to another.
+    /// An interval set: each element is a range of keys.
     Ranges,
-    /// It has a port for each key.
+    /// A map from keys to ports.
     Ports,
-    /// The kernel adds to it, and forgets after a minute.
+    /// A set that the kernel fills. Elements expire after a minute.
     Memory,
 }
 
@@ -107,17 +107,17 @@ impl NftKeyType {
     }
 }
 
-/// By names of sets, and by keys.
+/// Set elements, by set name and key.
 pub type Elements = BTreeMap<&'static str, BTreeMap<Vec<u8>, ElementData>>;
 
 /// The data of an element, apart from its key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ElementData {
     Nothing,
-    /// The last key of its range.
+    /// The last key of the element's range.
     Until(Vec<u8>),
     Port(u16),
-    /// It counts as there only while more comes than this.
+    /// The element matches only while traffic exceeds this limit.
     Above(Limit),
 }
 
@@ -171,7 +171,7 @@ impl Sets {
             self.add("senders", &[machine, mac, &address.octets()]);
             if let Some(address6) = address6 {
                 self.add("speakers6", &[machine]);
-                // Who looks whether an address is free has none yet.
+                // Duplicate address detection uses the unspecified address as its source.
                 for address in [*address6, link_local(*mac), Ipv6Addr::UNSPECIFIED] {
                     self.add("senders6", &[machine, mac, &address.octets()]);
                 }
@@ -226,7 +226,7 @@ impl Sets {
             self.range("fellows", machine, &first.octets(), &last.octets());
         }
         let own = guard.sender.and_then(|(_, _, address6)| address6);
-        // Their IPv6 addresses end with those of IPv4, and begin like this machine's.
+        // Peers' IPv6 addresses have this VM's prefix and end with their IPv4 addresses.
         let start = own.map(|own| own.to_bits() & !u128::from(u32::MAX));
         let with = |start: u128, address: Ipv4Addr| {
             Ipv6Addr::from_bits(start | u128::from(address.to_bits()))
@@ -237,8 +237,9 @@ impl Sets {
         }
     }
 
-    /// Ports with another number inside. Where several lead to one port of the container, nothing
-    /// tells which of them an answer is of: it has the number of the lowest.
+    /// Adds the mappings for ports whose published and container numbers differ. If several
+    /// published ports map to one container port, replies are ambiguous and get the lowest
+    /// published number.
     fn ports(&mut self, machine: &[u8], guard: &NicFilterSpec) {
         for (&(protocol, port), &inside) in &guard.ports {
             let key = |port: u16| joined(&[machine, &[number(protocol)], &port.to_be_bytes()]);
@@ -266,7 +267,7 @@ impl Sets {
     }
 }
 
-/// Each part of a joined key begins with a word of 4 bytes.
+/// Concatenates key fields, each aligned to 4 bytes.
 fn joined(parts: &[&[u8]]) -> Vec<u8> {
     if let [only] = parts {
         return only.to_vec();
@@ -292,7 +293,7 @@ fn number(protocol: Protocol) -> u8 {
     }
 }
 
-/// The address that Linux gives a NIC with this MAC for its link alone: RFC 4291, appendix A.
+/// The IPv6 link-local address that Linux derives from a MAC (RFC 4291, appendix A).
 fn link_local([a, b, c, d, e, f]: [u8; 6]) -> Ipv6Addr {
     Ipv6Addr::from([0xfe, 0x80, 0, 0, 0, 0, 0, 0, a ^ 2, b, c, 0xff, 0xfe, d, e, f])
 }
@@ -373,7 +374,7 @@ mod tests {
         assert_eq!(ports(&crossed, "back"), [(80, 8080), (8080, 80)]);
         let same = with(&[(80, 80)]);
         assert!(ports(&same, "renumber").is_empty());
-        // Nobody can tell them apart: the port's own number goes first.
+        // Replies are ambiguous, so a port published under its own number takes precedence.
         assert!(ports(&with(&[(80, 80), (8080, 80)]), "back").is_empty());
         assert_eq!(ports(&with(&[(8081, 80), (8080, 80)]), "back"), [(80, 8080)]);
     }

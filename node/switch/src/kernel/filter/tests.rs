@@ -1,4 +1,4 @@
-//! The filter in the kernel, each test in a network namespace that goes with it.
+//! Tests of the nftables filter. Each test runs in its own temporary network namespace.
 
 use super::*;
 use crate::fabric::framed;
@@ -13,9 +13,9 @@ use std::os::fd::OwnedFd;
 use std::process::Command;
 
 const SUBNET: Subnet = Subnet { address: Ipv4Addr::new(10, 7, 0, 0), prefix: 24 };
-/// Frames are this long before their packets begin, and packets before their content.
+/// Combined length of the Ethernet and IPv4 headers.
 const HEADS: usize = 34;
-/// Published, and another one.
+/// `WEB` is a published port, and `SSH` is not.
 const WEB: u16 = 80;
 const SSH: u16 = 22;
 const TRUNK: &str = "bg7";
@@ -29,7 +29,7 @@ struct End {
 
 const FIRST: End = end("b01", 2, Ipv4Addr::new(10, 7, 0, 2));
 const SECOND: End = end("b02", 3, Ipv4Addr::new(10, 7, 0, 3));
-/// A station on the building's network.
+/// A device on the external network.
 const OUTSIDE: End = end("out", 9, Ipv4Addr::new(192, 0, 2, 9));
 
 const fn end(tap: &'static str, last: u8, address: Ipv4Addr) -> End {
@@ -43,7 +43,7 @@ fn run(program: &str, words: &str) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// Two machines, the switch and the building at one bridge.
+/// A bridge with taps for two VMs, the switch's trunk and the external network.
 struct Bridge {
     taps: BTreeMap<&'static str, OwnedFd>,
     filter: NftFilter,
@@ -75,7 +75,7 @@ impl Bridge {
         bridge
     }
 
-    /// Gives both machines this level.
+    /// Sets the trust level of both VMs.
     fn trust(&mut self, trust: Trust) {
         for end in [FIRST, SECOND] {
             let ports = [Protocol::Tcp, Protocol::Udp].map(|protocol| ((protocol, WEB), WEB));
@@ -106,19 +106,21 @@ impl Bridge {
         rustix::io::write(&self.taps[tap], frame).unwrap();
     }
 
-    /// What the kernel makes of a frame by the time it reaches `to`, if it does.
+    /// Sends a frame through the bridge. Returns the frame as `to` receives it, or `None` if it was
+    /// dropped.
     fn pass(&self, from: &End, to: &End, frame: &[u8]) -> Option<Vec<u8>> {
         self.write(from.tap, frame);
         self.write(TRUNK, &marker(to));
         self.before_marker(to).expect("markers always pass").pop()
     }
 
-    /// Whether a packet from port to port gets there.
+    /// Whether a packet between the two endpoints is delivered.
     fn passes(&self, protocol: Protocol, from: (&End, u16), to: (&End, u16)) -> bool {
         self.pass(from.0, to.0, &frame(protocol, from, to)).is_some()
     }
 
-    /// Frames for `to`, until its marker; `None` if that does not come.
+    /// Returns the frames that `to` receives before its marker frame, or `None` if the marker never
+    /// arrives.
     fn before_marker(&self, to: &End) -> Option<Vec<Vec<u8>>> {
         let tap = &self.taps[to.tap];
         let mut found = Vec::new();
@@ -130,7 +132,7 @@ impl Bridge {
             if room.starts_with(&marker(to)[..14]) {
                 return Some(found);
             }
-            // The bridge sends to all what it does not know the way for.
+            // Ignore frames that the bridge floods because it has not learned their destination.
             if room.starts_with(&to.mac) {
                 found.push(room);
             }
@@ -139,12 +141,12 @@ impl Bridge {
     }
 }
 
-/// What all levels let pass: ARP of our gateway.
+/// Builds a marker frame that every trust level accepts: ARP from the gateway's MAC.
 fn marker(to: &End) -> Vec<u8> {
     [&to.mac[..], &GATEWAY_MAC, &[0x08, 0x06], &[0; 46]].concat()
 }
 
-/// The first packet of a connection, or a datagram.
+/// Builds a frame with a TCP SYN or a UDP datagram.
 fn frame(protocol: Protocol, from: (&End, u16), to: (&End, u16)) -> Vec<u8> {
     let (source, target) = (IpAddress::from(from.0.address), IpAddress::from(to.0.address));
     let (next_header, content) = match protocol {
@@ -182,7 +184,7 @@ fn frame(protocol: Protocol, from: (&End, u16), to: (&End, u16)) -> Vec<u8> {
     framed(&bytes, from.0.mac, to.0.mac)
 }
 
-/// The ports of a frame, whose checksum must be right.
+/// Returns the source and destination port of a frame, and asserts that its checksum is valid.
 fn ports(protocol: Protocol, from: &End, to: &End, frame: &[u8]) -> (u16, u16) {
     let (source, target) = (IpAddress::from(from.address), IpAddress::from(to.address));
     match protocol {
@@ -204,7 +206,7 @@ fn the_kernel_has_the_rules_that_people_read() {
     if !is_alone(module_path!(), "the_kernel_has_the_rules_that_people_read") {
         return;
     }
-    // `nft` has no words for one rule.
+    // Skip the one rule that `nft` has no syntax for.
     let list = || {
         let text = run("nft", "list ruleset");
         text.lines().filter(|line| !line.contains("@th,")).collect::<Vec<_>>().join("\n")
@@ -295,7 +297,7 @@ fn a_port_has_another_number_outside() {
             let answer = bridge.pass(&FIRST, &OUTSIDE, &answer).unwrap();
             assert_eq!(ports(protocol, &FIRST, &OUTSIDE, &answer), (8080, 5000));
         }
-        // A datagram may have no checksum, and then gets none.
+        // A UDP datagram without a checksum must stay without a checksum.
         let mut bare = frame(Protocol::Udp, (&OUTSIDE, 5000), (&FIRST, 8080));
         bare[HEADS + 6..HEADS + 8].fill(0);
         let arrived = bridge.pass(&OUTSIDE, &FIRST, &bare).unwrap();
@@ -311,7 +313,8 @@ fn disguises_are_dropped_and_counted() {
     let bridge = Bridge::new(Trust::Open);
     let honest = frame(Protocol::Tcp, (&FIRST, 1000), (&SECOND, WEB));
     assert!(bridge.pass(&FIRST, &SECOND, &honest).is_some());
-    // The bridge learns where the second is: what it sends to all is dropped more than once.
+    // Let the bridge learn the second VM's port. A flooded frame would be counted as dropped more
+    // than once.
     assert!(bridge.passes(Protocol::Tcp, (&SECOND, 1000), (&FIRST, WEB)));
     let changed = |at: usize, bytes: &[u8]| {
         let mut frame = honest.clone();
@@ -319,7 +322,7 @@ fn disguises_are_dropped_and_counted() {
         frame
     };
     let tagged = [&honest[..12], &[0x81, 0, 0, 5], &honest[12..]].concat();
-    // An answer to nobody's question, by ARP: the other's address is here.
+    // An unsolicited ARP reply that claims the second VM's address.
     let head = [&SECOND.mac[..], &FIRST.mac, &[8, 6, 0, 1, 8, 0, 6, 4, 0, 2]].concat();
     let claim = [&head[..], &FIRST.mac, &SECOND.address.octets(), &[0; 10]].concat();
     let rows = [
@@ -392,7 +395,7 @@ fn a_limited_machine_is_held_to_its_rate() {
         bridge.follow();
         assert!((300..500).contains(&arrived(&bridge)), "{rates:?}");
     }
-    // Where the building hears them, there are bounds on frames to all.
+    // nftables limits broadcasts only if they reach an external network.
     large[..6].fill(0xff);
     for (asks, expected) in [(false, 0..=0), (true, 100..=400)] {
         bridge.trust(Trust::Open);
@@ -414,7 +417,7 @@ fn a_refused_batch_changes_nothing_and_the_next_one_mends_it() {
     }
     let mut bridge = Bridge::new(Trust::Closed);
     let list = || run("nft", "--stateless list ruleset");
-    // Who removes what is ours makes the kernel refuse to remove it.
+    // Flush the set externally, so that deleting its elements fails.
     run("nft", "flush set bridge berth closed");
     let before = list();
     for end in [FIRST, SECOND] {
@@ -440,7 +443,7 @@ fn rules_come_back_when_somebody_removes_all_of_the_host() {
     assert!(passes(&bridge));
     bridge.follow();
     assert!(!passes(&bridge));
-    // Another release had a set of this name and another shape.
+    // Simulate another release's set with the same name and a different type.
     run("nft", "flush ruleset");
     run("nft", "add table bridge berth");
     run("nft", "add set bridge berth macs { type ipv4_addr ; }");

@@ -1,4 +1,4 @@
-//! What the kernel has after a plan was followed.
+//! Tests of the kernel's links after a plan has been applied.
 
 use super::super::plan::bridge_name;
 use super::super::tests::{address, tap};
@@ -44,7 +44,7 @@ fn plan() -> KernelPlan {
     KernelPlan { bridges: bridges.into(), ..KernelPlan::default() }
 }
 
-/// Everything but counters.
+/// Formats the kernel's links, forwarding databases and neighbour entries for comparison.
 async fn look(links: &Links) -> String {
     let ObservedLinks { links, fdb, afar, neighbours } =
         ObservedLinks::read(&links.handle).await.unwrap();
@@ -113,7 +113,7 @@ async fn what_is_no_longer_in_the_plan_goes_and_nothing_else() {
     assert_eq!(seen.fdb[&(bridge, mac_of(address(3)))], vxlan);
     assert!(seen.finds(vxlan, mac_of(address(3)), there, VXLAN), "{seen:?}");
 
-    // A machine is on both, and a switch that begins leaves them to it.
+    // Both bridges have a VM attached, so a starting switch must keep them.
     links.sweep().await.unwrap();
     assert!(names(&links).await.contains(&"bx7".to_owned()));
     links.follow(&KernelPlan::default()).await.unwrap();
@@ -123,7 +123,7 @@ async fn what_is_no_longer_in_the_plan_goes_and_nothing_else() {
     assert_eq!(names(&links).await, before);
 }
 
-/// Exchanges two fields that lie side by side, each so long.
+/// Swaps two adjacent fields of `length` bytes each, starting at `at`.
 fn exchange(frame: &mut [u8], at: usize, length: usize) {
     let (first, second) = frame[at..at + 2 * length].split_at_mut(length);
     first.swap_with_slice(second);
@@ -154,7 +154,8 @@ async fn frames_go_to_another_host_and_come_back() {
     let mut sent = next(&wire, &said).await;
     let (port, network) = (&sent[36..38], &sent[46..49]);
     assert_eq!((port, network), (&VXLAN.to_be_bytes()[..], &[0, 0, 7][..]));
-    // Its host answers in the same words: only ends are exchanged, which no checksum minds.
+    // Build the remote host's reply by swapping sources and destinations, which keeps the checksums
+    // valid.
     for (at, length) in [(0, 6), (26, 4), (50, 6)] {
         exchange(&mut sent, at, length);
     }
@@ -163,7 +164,7 @@ async fn frames_go_to_another_host_and_come_back() {
     assert_eq!(next(&machine, &said).await, said);
 }
 
-/// The next frame that ends so.
+/// Returns the next frame on `tap` that ends with `suffix`.
 async fn next(tap: &Trunk, end: &[u8]) -> Vec<u8> {
     let mut room = vec![0; 4096];
     let read = async {

@@ -1,4 +1,4 @@
-//! Which bridges there are, who is behind which port, and who may do what.
+//! Tests of the kernel plan: bridges, forwarding entries and filter configuration.
 
 use super::super::tests::{address, cable, network, nic, tap, word};
 use super::*;
@@ -17,9 +17,9 @@ fn vxlan(number: u8) -> SocketAddrV4 {
     SocketAddrV4::new([192, 0, 2, number].into(), PORT)
 }
 
-/// `a` is on networks 7 and 8, `b` on 7 without a tap, `c` on the building's `lan` alone, whose number
-/// is 9, and `d` there and on 8. On network 7 host 2 has 10.0.0.6, and host 3 10.0.0.7; host 2 has a
-/// vxlan.
+/// VM `a` is on networks 7 and 8, `b` on network 7 without a tap, `c` only on the external network
+/// `lan` (number 9), and `d` on `lan` and network 8. On network 7, host 2 has 10.0.0.6 and host 3
+/// has 10.0.0.7. Host 2 supports VXLAN.
 fn fabric() -> Fabric {
     let mut state = NetworkState::default();
     for network in [network(7, None), network(8, None), network(9, Some("lan"))] {
@@ -89,7 +89,7 @@ fn a_bridge_knows_all_who_are_on_its_network() {
     assert_eq!(behind(&plan, "bn7"), expected);
     let known = bridge.neighbours.keys().map(|address| address.octets()[3]);
     assert_eq!(known.collect::<Vec<_>>(), [1, 2, 4, 6, 7]);
-    // On network 8 nobody has a first NIC.
+    // No VM has its first NIC on network 8.
     assert!(!plan.bridges.contains_key("bn8"));
 }
 
@@ -107,7 +107,7 @@ fn kernels_of_hosts_with_a_vxlan_speak_with_each_other() {
     let from = Some(*vxlan(1).ip());
     let ports = [("bg8", Port::Trunk), ("bx8", Port::Vxlan { id: 8, port: PORT, from })];
     assert_eq!(plan.bridges["bn8"].ports, ports.map(|(name, it)| (name.to_owned(), it)).into());
-    // The building's networks are none of ours to carry.
+    // External networks are not carried over VXLAN.
     assert!(!plan.bridges["bn9"].ports.contains_key("bx9"));
 }
 
@@ -116,7 +116,7 @@ fn a_network_of_the_building_is_reached_without_the_switch() {
     let plan = planned(None, &[("lan", "br0")]);
     let uplink = Port::Uplink { bridge: "br0".to_owned() };
     let machine = Port::Machine { asks: true };
-    // The trunk is there for the other network of `d`.
+    // The trunk is needed for the second NIC of `d`.
     let ports = [
         ("bg9".to_owned(), Port::Trunk),
         ("bp9".to_owned(), uplink),
@@ -143,7 +143,7 @@ fn each_tap_has_its_guard() {
     let a = &guards.machines[&tap('a')];
     assert_eq!(a.macs, [2, 3].map(|last| mac_of(address(last))).into());
     assert_eq!(a.sender, Some((mac_of(address(2)), address(2), None)));
-    // There the port is one of the container's own address.
+    // On an external network, the port is published on the container's own address.
     let c = &guards.machines[&tap('c')];
     assert_eq!(c.ports, [((Protocol::Tcp, 8080), 80)].into());
     assert_eq!([a.asks, c.asks], [false, true]);
