@@ -1,5 +1,5 @@
 // Times each page of the console on a large cell and on a small one, in the same run.
-// Usage: BERTH_BIN=… npm run bench -- [HOSTS VMS CLUSTERS]. It fails if a median exceeds one second.
+// Usage: BERTH_BIN=… npm run bench -- [HOSTS VMS CLUSTERS]. Fails if a median exceeds one second.
 import { chromium } from "@playwright/test";
 import { launchOptions } from "../tests/browser.js";
 import { PAGES, load, startFleet } from "../tests/fleet.js";
@@ -17,7 +17,7 @@ try {
   for (const path of Object.keys(PAGES)) {
     const results = fleets.map(() => []);
     for (let round = 0; round < ROUNDS; round++) {
-      for (const [which, fleet] of fleets.entries()) results[which].push(await load(browser, fleet, path));
+      for (const [index, fleet] of fleets.entries()) results[index].push(await load(browser, fleet, path));
     }
     const [small, large] = results.map((all) => all.sort((a, b) => a.ms - b.ms)[ROUNDS >> 1]);
     const figures = [`${small.ms.toFixed()} ms`, `${large.ms.toFixed()} ms`, (large.ms / small.ms).toFixed(1), `${(large.bytes / 1000).toFixed()} kB`];
@@ -26,10 +26,10 @@ try {
   }
   await browser.close();
   for (const { api } of fleets) {
-    const began = performance.now();
+    const startedAt = performance.now();
     const lines = (await (await fetch(`${api}/metrics`)).text()).split("\n");
     const series = lines.filter((line) => /^\w/.test(line)).length;
-    console.log(`The scheduler has ${series} series, scraped in ${(performance.now() - began).toFixed()} ms.`);
+    console.log(`The scheduler has ${series} series, scraped in ${(performance.now() - startedAt).toFixed()} ms.`);
   }
 } finally {
   await Promise.all(fleets.map((fleet) => fleet.stop()));

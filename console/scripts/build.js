@@ -5,7 +5,7 @@ import { readFileSync, writeFileSync } from "node:fs";
 import { build } from "esbuild";
 import openapiTypes, { astToString } from "openapi-typescript";
 
-/** The schemas that the console names. Those that they refer to are included too. */
+/** Schemas that the console uses directly. The schemas they reference are added automatically. */
 const SCHEMAS = `AdviceView AvailabilityView CallerView ClusterView ContainerVmView DatastoreView EndpointView
   EventPageView HostDrainView HostView IncidentView LogsView MapHostView MigrationsView OverviewView
   PlacementReasonsView ProblemView ReplicasView SampleView VolumeView WhatIfView`;

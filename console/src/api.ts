@@ -15,10 +15,10 @@ const READ_TIMEOUT_MS = 20_000;
 const ALWAYS_CURRENT = /\/(replicas|balance)$/;
 
 export const token = new Store(localStorage.getItem(TOKEN_KEY));
-/** Why the last token stopped working. */
+/** The reason that the last token was rejected, shown on the sign-in page. */
 export const signOutReason = new Store("");
 
-/** A status of 0 means that there was no response. */
+/** A failed API request. `status` is the HTTP status, or 0 if there was no response. */
 export class ApiError extends Error {
   constructor(
     message: string,
@@ -36,34 +36,34 @@ export function setToken(value: string | null, reason = ""): void {
   token.set(value);
 }
 
-// Signing in or out in one tab does so in all.
+// Propagates sign-in and sign-out from other tabs.
 addEventListener("storage", () => token.set(localStorage.getItem(TOKEN_KEY)));
 
-/** A path below /v1, with each interpolated name encoded as one segment. */
+/** Template tag that builds a /v1 path. Each interpolated name is URL-encoded as one segment. */
 export function v1(parts: TemplateStringsArray, ...names: (string | number)[]): string {
   return "/v1" + String.raw(parts, ...names.map(encodeURIComponent));
 }
 
 export function withQuery(path: string, query: Query): string {
-  const given = Object.entries(query).filter(([, value]) => value !== undefined && value !== "");
-  const text = new URLSearchParams(given.map(([name, value]) => [name, String(value)])).toString();
+  const entries = Object.entries(query).filter(([, value]) => value !== undefined && value !== "");
+  const text = new URLSearchParams(entries.map(([name, value]) => [name, String(value)])).toString();
   return text ? `${path}?${text}` : path;
 }
 
 export async function send(url: string, init: RequestInit = {}): Promise<Response> {
-  const used = token.value;
-  const headers = { ...init.headers, Authorization: `Bearer ${used}` };
+  const sentToken = token.value;
+  const headers = { ...init.headers, Authorization: `Bearer ${sentToken}` };
   const response = await fetch(url, { ...init, headers, cache: "no-store" }).catch(() => {
     throw new ApiError("The scheduler does not respond.", 0);
   });
   if (response.ok) return response;
   const problem: Partial<Api["ProblemView"]> = await response.json().catch(() => ({}));
   const detail = problem.detail ?? `HTTP status ${response.status}`;
-  if (response.status === 401 && used === token.value) setToken(null, detail);
+  if (response.status === 401 && sentToken === token.value) setToken(null, detail);
   throw new ApiError(detail, response.status, problem.explanation);
 }
 
-/** Reads this replica's own state, which the event stream follows and which needs no leader. */
+/** Reads this replica's local state. A stale read needs no leader, and is consistent with the event stream. */
 export async function get<T>(path: string, query: Query = {}): Promise<T> {
   const consistency = ALWAYS_CURRENT.test(path) ? undefined : "stale";
   const signal = AbortSignal.timeout(READ_TIMEOUT_MS);

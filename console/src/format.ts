@@ -1,4 +1,4 @@
-// Quantities and times as text.
+// Formats quantities and times.
 
 export function count(value: number): string {
   return value.toLocaleString("en", { maximumFractionDigits: Math.abs(value) < 10 ? 2 : 0 });
@@ -44,7 +44,7 @@ export function sum(counts: Record<string, number>): number {
   return Object.values(counts).reduce((all, one) => all + one, 0);
 }
 
-/** Such as `2 connected, 1 dead`. */
+/** Formats the non-zero counts, largest first: `2 connected, 1 dead`. */
 export function tally(counts: Record<string, number>): string {
   const present = Object.entries(counts).filter(([, value]) => value > 0);
   return present.sort((a, b) => b[1] - a[1]).map(([name, value]) => `${count(value)} ${name}`).join(", ");

@@ -1,17 +1,17 @@
-// Keeps pages current. The event stream says when something changed, and each visible part of the
-// page then repeats its own request. The console never holds a copy of the fleet.
+// Keeps pages up to date. When the event stream reports a change, each visible component
+// repeats its own request. The console never holds a copy of the fleet.
 import { useEffect, useState } from "preact/hooks";
 import { type ApiError, type Query, asApiError, get, send, withQuery } from "./api";
 import { Store } from "./store";
 
 export type Connection = "connecting" | "live" | "no-leader" | "disconnected";
 
-/** The API sends a heartbeat every 10 seconds. */
-const SILENCE_MAX_MS = 25_000;
+/** Idle timeout of the event stream. The API sends a heartbeat every 10 seconds. */
+const IDLE_TIMEOUT_MS = 25_000;
 const RECONNECT_MS = 1_000;
 const READY_INTERVAL_MS = 3_000;
 const REFRESH_MIN_MS = 500;
-/** Not every change has an event: volumes and the progress of migrations have none. */
+/** Fallback polling interval: volume changes and migration progress produce no events. */
 const REFRESH_MAX_MS = 5_000;
 
 export const connection = new Store<Connection>("connecting");
@@ -25,15 +25,15 @@ export function pause(ms: number): Promise<void> {
   return new Promise((resolve) => setTimeout(resolve, ms));
 }
 
-function visible(): Promise<unknown> {
+function waitUntilVisible(): Promise<unknown> {
   if (!document.hidden) return Promise.resolve();
   return new Promise((resolve) => document.addEventListener("visibilitychange", resolve, { once: true }));
 }
 
-/** Follows the event stream until `stop`. A hidden tab closes it, because browsers limit connections. */
+/** Reads the event stream until `stop` aborts. A hidden tab closes the stream, because browsers limit connections. */
 export async function follow(stop: AbortSignal): Promise<void> {
   while (!stop.aborted) {
-    await visible();
+    await waitUntilVisible();
     const attempt = new AbortController();
     const end = () => attempt.abort();
     stop.addEventListener("abort", end, { signal: attempt.signal });
@@ -48,7 +48,7 @@ export async function follow(stop: AbortSignal): Promise<void> {
 
 async function readStream(attempt: AbortController): Promise<void> {
   const { signal } = attempt;
-  let watchdog = setTimeout(() => attempt.abort(), SILENCE_MAX_MS);
+  let watchdog = setTimeout(() => attempt.abort(), IDLE_TIMEOUT_MS);
   const headers = { Accept: "text/event-stream" };
   const response = await send("/v1/events?consistency=stale", { headers, signal });
   void watchLeader(signal);
@@ -56,7 +56,7 @@ async function readStream(attempt: AbortController): Promise<void> {
   const reader = response.body?.pipeThrough(new TextDecoderStream()).getReader();
   for (let chunk = await reader?.read(); chunk && !chunk.done; chunk = await reader?.read()) {
     clearTimeout(watchdog);
-    watchdog = setTimeout(() => attempt.abort(), SILENCE_MAX_MS);
+    watchdog = setTimeout(() => attempt.abort(), IDLE_TIMEOUT_MS);
     if (chunk.value.includes("event: revision")) refreshAll();
   }
 }
@@ -69,13 +69,13 @@ async function watchLeader(stop: AbortSignal): Promise<void> {
   }
 }
 
-/** After a failed refresh, it has both the earlier data and the error. */
+/** The state of a request. After a failed refresh, both the previous data and the error are set. */
 export interface Loading<T> {
   data?: T;
   error?: ApiError;
 }
 
-/** Reads `path`, and again after each change, or at a fixed interval if one is given. */
+/** Fetches `path`, and refetches it after each change, or every `intervalMs` if that is set. */
 export function useData<T>(path: string | null, query: Query = {}, intervalMs?: number): Loading<T> {
   const key = path && withQuery(path, query);
   const [state, setState] = useState<Loading<T> & { key?: string | null }>({});
@@ -87,7 +87,7 @@ export function useData<T>(path: string | null, query: Query = {}, intervalMs?: 
     void (async () => {
       let data: T | undefined;
       while (isActive) {
-        const [seen, began] = [changes.value, performance.now()];
+        const [seenChanges, startedAt] = [changes.value, performance.now()];
         let error: ApiError | undefined;
         try {
           data = await get<T>(path, query);
@@ -96,12 +96,12 @@ export function useData<T>(path: string | null, query: Query = {}, intervalMs?: 
           if (error.status === 404 || error.status === 403) data = undefined;
         }
         if (isActive) setState({ key, data, error });
-        // A slow scheduler is asked less often.
-        await pause(Math.max(intervalMs ?? REFRESH_MIN_MS, error ? 0 : Math.min(REFRESH_MAX_MS, 3 * (performance.now() - began))));
-        if (!intervalMs && seen === changes.value) {
+        // Back off when the scheduler responds slowly.
+        await pause(Math.max(intervalMs ?? REFRESH_MIN_MS, error ? 0 : Math.min(REFRESH_MAX_MS, 3 * (performance.now() - startedAt))));
+        if (!intervalMs && seenChanges === changes.value) {
           await Promise.race([pause(REFRESH_MAX_MS), new Promise<void>((resolve) => (wake = resolve))]);
         }
-        await visible();
+        await waitUntilVisible();
       }
     })();
     return () => {

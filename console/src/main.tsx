@@ -1,4 +1,4 @@
-// The entry point: takes the token from the link of `berth ui` or from a form, then shows the console.
+// The entry point: reads the token from a `berth ui` link or the sign-in form, then renders the console.
 import { type JSX, render } from "preact";
 import { useEffect } from "preact/hooks";
 import { type Api, setToken, signOutReason, token } from "./api";
@@ -15,10 +15,10 @@ function signIn(text: string): void {
 }
 
 function takeTokenFromLink(): void {
-  const given = new URLSearchParams(location.hash.slice(1)).get("token");
-  if (given === null) return;
+  const linkToken = new URLSearchParams(location.hash.slice(1)).get("token");
+  if (linkToken === null) return;
   history.replaceState(null, "", location.pathname + location.search);
-  signIn(given);
+  signIn(linkToken);
 }
 
 function App(): JSX.Element {

@@ -1,10 +1,10 @@
-// The address bar is the state of the console: every page and filter has a link.
+// Client-side routing. The URL holds the console's state, so every page and filter can be linked to.
 import { type Query, withQuery } from "./api";
 import { Store, useStore } from "./store";
 
 export const address = new Store(location.pathname + location.search);
 
-/** The link to a list, or to one object. A name may be `endpoint/name`. */
+/** Returns the URL of a list or of one object. A name may be `endpoint/name`. */
 export function href(kind: string, name?: string | number, query: Query = {}): string {
   const segments = name === undefined ? [] : String(name).split("/").map(encodeURIComponent);
   return withQuery(["/ui", kind, ...segments].join("/"), query);
@@ -15,7 +15,7 @@ export function navigate(to: string, replace = false): void {
   address.set(location.pathname + location.search);
 }
 
-/** The kind and the name in the path. */
+/** Returns the object kind and name from the URL path. */
 export function useRoute(): [string, string] {
   const [kind = "", ...rest] = new URL(useStore(address), location.origin).pathname.split("/").slice(2);
   const name = rest.filter(Boolean).join("/");
@@ -39,8 +39,8 @@ addEventListener("popstate", () => address.set(location.pathname + location.sear
 
 addEventListener("click", (event) => {
   const link = event.target instanceof Element ? event.target.closest("a") : null;
-  const isPlain = !(event.button || event.ctrlKey || event.metaKey || event.shiftKey || event.altKey);
-  if (link?.getAttribute("href")?.startsWith("/ui") && isPlain) {
+  const isPlainClick = !(event.button || event.ctrlKey || event.metaKey || event.shiftKey || event.altKey);
+  if (link?.getAttribute("href")?.startsWith("/ui") && isPlainClick) {
     event.preventDefault();
     navigate(link.href);
   }

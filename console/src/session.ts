@@ -1,4 +1,4 @@
-// What the signed-in user may do. This only hides controls: the API enforces it.
+// The signed-in user's permissions. The console uses them only to hide controls; the API enforces them.
 import { createContext } from "preact";
 import { useContext } from "preact/hooks";
 import type { Api } from "./api";

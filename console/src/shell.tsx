@@ -49,7 +49,7 @@ export function Shell({ caller }: { caller: Api["CallerView"] }): JSX.Element {
       <main ref={main} tabIndex={-1}>
         {state === "disconnected" && <Notice tone="bad">The connection to this scheduler is lost, so this page is outdated. Reconnecting… Every other scheduler serves the console too.</Notice>}
         {state === "no-leader" && <Notice tone="warn">This scheduler has no leader or lags behind. The page may be outdated, and changes can fail.</Notice>}
-        <Guarded key={`${path}/${name}`}><Content section={sections.find((it) => it.path === path)} name={name} /></Guarded>
+        <ErrorBoundary key={`${path}/${name}`}><Content section={sections.find((it) => it.path === path)} name={name} /></ErrorBoundary>
       </main>
     </div>
   );
@@ -61,7 +61,7 @@ function Content({ section, name }: { section?: Section; name: string }): JSX.El
   return <Page title="Not found"><Empty>This page does not exist, or your token does not give access to it.</Empty></Page>;
 }
 
-function Guarded({ children }: { children: ComponentChildren }): JSX.Element {
+function ErrorBoundary({ children }: { children: ComponentChildren }): JSX.Element {
   const [error] = useErrorBoundary((thrown) => reportError(thrown));
   return error ? <Notice tone="bad">This page failed: {String(error)}. Reload it, in case the scheduler was upgraded.</Notice> : <>{children}</>;
 }

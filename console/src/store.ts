@@ -1,4 +1,4 @@
-// A value outside the component tree that components can follow.
+// An observable value that lives outside the component tree.
 import { useLayoutEffect, useState } from "preact/hooks";
 
 export class Store<T> {

@@ -1,4 +1,4 @@
-// How Chromium is started. It resolves no name but the one that the test of DNS rebinding uses.
+// Chromium launch options. The only host name that resolves is rebound.test, for the DNS rebinding test.
 import { execFileSync } from "node:child_process";
 import { readFileSync } from "node:fs";
 
@@ -7,7 +7,7 @@ export const launchOptions = {
   args: ["--disable-quic", "--no-proxy-server", "--host-resolver-rules=MAP rebound.test 127.0.0.1, MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"],
 };
 
-/** With FROM_DISK=1, the script and the styles come from this folder, so berth needs no rebuild. */
+/** With FROM_DISK=1, serves the script and styles from the working tree, so berth needs no rebuild. */
 export async function useFilesFromDisk(context) {
   if (!process.env.FROM_DISK) return;
   for (const [file, contentType] of [["dist/app.js", "text/javascript"], ["static/app.css", "text/css"]]) {

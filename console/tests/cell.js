@@ -1,4 +1,4 @@
-// The fixtures: a `berth up` cell with simulated container VMs, and a page that must stay clean.
+// Playwright fixtures: a `berth up` cell with simulated container VMs, and a page that fails the test on errors.
 import { execFile, spawn } from "node:child_process";
 import { once } from "node:events";
 import { mkdtempSync, readFileSync, rmSync } from "node:fs";
@@ -22,8 +22,8 @@ class Cell {
   state = `${this.home}/cell`;
   env = { ...process.env, HOME: this.home, BERTH_API: API };
 
-  async berth(...words) {
-    return (await promisify(execFile)(process.env.BERTH_BIN, words, { env: this.env })).stdout.trim();
+  async berth(...args) {
+    return (await promisify(execFile)(process.env.BERTH_BIN, args, { env: this.env })).stdout.trim();
   }
 
   async get(path) {
@@ -77,14 +77,14 @@ class Cell {
 
 export const test = base.extend({
   cell: [
-    // eslint-disable-next-line no-empty-pattern -- Playwright reads a fixture's dependencies from it.
+    // eslint-disable-next-line no-empty-pattern -- Playwright reads a fixture's dependencies from this pattern.
     async ({}, use) => {
       const cell = new Cell();
       await cell.start().then(() => use(cell)).finally(() => cell.stop());
     },
     { scope: "worker", timeout: 240_000 },
   ],
-  /** Fails on an exception, a violation of the content security policy, or a request to another server. */
+  /** Fails the test on an exception, a violation of the content security policy, or a request to another server. */
   page: async ({ page, context }, use) => {
     const problems = [];
     await useFilesFromDisk(context);
@@ -101,7 +101,7 @@ export const test = base.extend({
       await expect(page.getByText("Live", { exact: true })).toBeVisible();
     });
   },
-  /** Waits until the page has loaded, and saves it in test-results/screenshots. */
+  /** Waits until the page has loaded, and saves a screenshot in test-results/screenshots. */
   capture: async ({ page }, use) => {
     await use(async (name) => {
       await expect(page.locator("[aria-busy]")).toHaveCount(0);

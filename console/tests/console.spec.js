@@ -1,9 +1,9 @@
-// The console in Chromium, against a cell of real processes and simulated container VMs.
+// Tests the console in Chromium, against a cell of real processes and simulated container VMs.
 import { readFileSync } from "node:fs";
 import { expect } from "@playwright/test";
 import { API, MARKUP, card, test } from "./cell.js";
 
-/** Presses an action's button, and then the one that confirms it. */
+/** Clicks an action's button, runs `before`, then clicks the dialog's confirmation button. */
 async function confirm(page, verb, before = async () => {}) {
   await page.getByRole("button", { name: verb, exact: true }).click();
   const dialog = page.getByRole("dialog");
@@ -12,7 +12,7 @@ async function confirm(page, verb, before = async () => {}) {
   return dialog;
 }
 
-test("every page opens from its link and shows the cell", async ({ page, cell, open, capture }) => {
+test("every page loads from its URL and shows the cell's data", async ({ page, cell, open, capture }) => {
   const { host, datastore } = await cell.get("/v1/container-vms/postgres");
   // The datastores are on this machine's disk, which may be nearly full.
   const { alarm } = await cell.get(`/v1/datastores/${datastore}`);
@@ -42,10 +42,10 @@ test("every page opens from its link and shows the cell", async ({ page, cell, o
   }
 });
 
-test("sign-in takes a token, hides it, and ends when it is revoked", async ({ page, cell, capture }) => {
+test("sign-in validates the token and removes it from the URL; revocation signs out", async ({ page, cell, capture }) => {
   await page.goto(`${API}/ui/hosts/h2`);
   await capture("sign-in");
-  // On loopback a program is an admin without a token, but a page is not.
+  // Loopback requests without a token get admin rights, unless they come from a browser.
   expect(await page.evaluate(async () => (await fetch("/v1/hosts")).status)).toBe(401);
   const signIn = async (token) => {
     await page.getByLabel("Token").fill(token);
@@ -71,17 +71,17 @@ test("sign-in takes a token, hides it, and ends when it is revoked", async ({ pa
   await expect(page.getByRole("alert")).toContainText("revoked");
 });
 
-test("another site can neither change the cell nor load the console under its own name", async ({ browser, cell }) => {
+test("cross-site requests and DNS rebinding are rejected", async ({ browser, cell }) => {
   const page = await browser.newPage();
   const rebound = await page.goto(API.replace("127.0.0.1", "rebound.test") + "/ui/");
   expect(rebound.status()).toBe(403);
   expect(await page.evaluate(async () => (await fetch("/v1/hosts")).status)).toBe(401);
-  const answer = page.waitForResponse("**/stop");
+  const response = page.waitForResponse("**/stop");
   const form = `<form method="post" action="${API}/v1/container-vms/redis/stop"><button>Go</button></form>`;
   await page.goto("about:blank");
   await page.setContent(form);
   await page.getByRole("button").click();
-  expect((await answer).status()).toBe(401);
+  expect((await response).status()).toBe(401);
   expect((await cell.get("/v1/container-vms/redis")).state).toMatchObject({ phase: "running", stopping: false });
   const policy = (await page.goto(`${API}/ui/`)).headers()["content-security-policy"];
   expect(policy).toMatch(/default-src 'none'.*frame-ancestors 'none'/);
@@ -106,7 +106,7 @@ test("a tenant sees and controls only its own objects", async ({ page, cell, ope
   await expect(page.getByRole("alert")).toHaveCount(0);
 });
 
-test("labels, commands, logs and addresses stay text", async ({ page, cell, open }) => {
+test("HTML in labels, commands, logs and URLs is rendered as text", async ({ page, cell, open }) => {
   await cell.run("shop", "markup", { Cmd: [`print ${MARKUP}\u202e; forever`], Labels: { note: MARKUP } });
   await open("container-vms/shop/markup");
   for (const name of ["Labels", "Details"]) await expect(card(page, name)).toContainText(MARKUP);
@@ -118,7 +118,7 @@ test("labels, commands, logs and addresses stay text", async ({ page, cell, open
   await cell.berth("delete", "--force", "markup");
 });
 
-test("the keyboard reaches search and sections, and filters and the theme persist", async ({ page, open, capture }) => {
+test("keyboard shortcuts work, and filters and the theme survive a reload", async ({ page, open, capture }) => {
   await open("");
   await page.keyboard.press("/");
   await page.keyboard.type("KAFKA");
@@ -144,7 +144,7 @@ test("the keyboard reaches search and sections, and filters and the theme persis
   expect(await page.evaluate(() => document.documentElement.scrollWidth)).toBe(400);
 });
 
-test("stop, start and migrate ask first and report the result", async ({ page, cell, open, capture }) => {
+test("stop, start and migrate ask for confirmation and report the result", async ({ page, cell, open, capture }) => {
   const vm = () => cell.get("/v1/container-vms/mailer");
   await open("container-vms/shop/mailer");
   await page.getByRole("button", { name: "Stop" }).click();
@@ -166,7 +166,7 @@ test("stop, start and migrate ask first and report the result", async ({ page, c
   await expect(card(page, "Why it is here")).toContainText(`migrated from ${from} to ${to}`);
 });
 
-test("a drain shows its progress, and the advice refills the host", async ({ page, cell, open, capture }) => {
+test("drain empties a host, and balancing moves VMs back after undrain", async ({ page, cell, open, capture }) => {
   await cell.berth("ha", "set", "west", "--balancing", "advise", "--balancing-goal", "reservations", "--balancing-threshold", "5", "--move-back", "false");
   await open("hosts/h2");
   await page.getByRole("button", { name: "Simulate" }).click();
@@ -184,7 +184,7 @@ test("a drain shows its progress, and the advice refills the host", async ({ pag
   await expect(card(page, "Host h2").locator(".chip.running").first()).toBeAttached();
 });
 
-test("a container VM without a host says why", async ({ page, cell, open, capture }) => {
+test("an unplaced container VM shows the reason", async ({ page, cell, open, capture }) => {
   await cell.berth("create", "--name", "giant", "--memory", "900g", "--no-wait", "busybox", "forever");
   await open("");
   await card(page, "Needs attention").getByRole("link", { name: "system/giant" }).click();
@@ -193,7 +193,7 @@ test("a container VM without a host says why", async ({ page, cell, open, captur
   await cell.berth("delete", "--force", "giant");
 });
 
-test("a failover is seen live on the map, and then as a timeline", async ({ page, cell, open, capture }) => {
+test("a failover appears live on the map and in the incident timeline", async ({ page, cell, open, capture }) => {
   const { host } = await cell.get("/v1/container-vms/checkout");
   const tile = card(page, `Host ${host}`);
   await open("clusters/east");
@@ -218,7 +218,7 @@ test("a failover is seen live on the map, and then as a timeline", async ({ page
   await expect(card(page, "Hosts")).toContainText("6 connected", { timeout: 60_000 });
 });
 
-test("the loss of the leader and of the scheduler is shown, and the page recovers", async ({ page, cell, open, capture }) => {
+test("the page reports a lost leader and a lost connection, then recovers", async ({ page, cell, open, capture }) => {
   const { processes } = JSON.parse(readFileSync(`${cell.state}/cell.json`, "utf8"));
   const [own, ...others] = processes.filter(({ kind }) => kind === "scheduler").map(({ pid }) => pid);
   await open("");

@@ -1,9 +1,9 @@
-// A large cell of `berth simulate fleet`, and what it costs to open a page of it.
+// Starts a large cell with `berth simulate fleet`, and measures page load time and size.
 import { execFileSync, spawn } from "node:child_process";
 import { once } from "node:events";
 import { useFilesFromDisk } from "./browser.js";
 
-/** Each page, with a text that it shows once it has its data. */
+/** Maps each page's path to a text that appears once its data has loaded. */
 export const PAGES = {
   "": "connected",
   clusters: "cluster-0",
@@ -30,7 +30,7 @@ export async function startFleet(hosts, vms, clusters) {
   return { api, token: link.trim().split("=")[1], stop: () => child.kill("SIGINT") && exit };
 }
 
-/** Loads a page without a cache. Returns the time until nothing is loading, and the bytes from /v1. */
+/** Loads a page without a cache. Returns the time until nothing is loading, and the bytes fetched from /v1. */
 export async function load(browser, { api, token }, path) {
   const context = await browser.newContext();
   await useFilesFromDisk(context);

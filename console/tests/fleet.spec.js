@@ -1,4 +1,4 @@
-// The console does not fetch the fleet. scripts/bench.js measures its speed on a larger one.
+// Checks that the console never fetches the whole fleet. scripts/bench.js measures load times on a larger cell.
 import { expect, test } from "@playwright/test";
 import { PAGES, load, startFleet } from "./fleet.js";
 
@@ -6,7 +6,7 @@ test("a page fetches a small part of a large cell, and lists are paged in name o
   test.setTimeout(300_000);
   const fleet = await startFleet(200, 2000, 2);
   try {
-    // A list of all hosts or of all container VMs would be larger than this.
+    // The full host list exceeds the 40 kB limit below, so a page that fetched it would fail.
     const all = await (await fetch(`${fleet.api}/v1/hosts?limit=1000`)).text();
     expect(all.length).toBeGreaterThan(40_000);
     for (const path of Object.keys(PAGES)) {

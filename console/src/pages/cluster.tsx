@@ -1,4 +1,4 @@
-// A cluster: its map, its recent failures and migrations, and balancing advice.
+// The cluster page: host map, recent incidents and migrations, and balancing advice.
 import type { JSX } from "preact";
 import { type Api, ApiError, post, v1 } from "../api";
 import { plural } from "../format";
@@ -11,7 +11,7 @@ import { Incidents, Migrations } from "../ui/lists";
 import { Paged, useNameFilter } from "../ui/paged";
 import { ClusterMap } from "./map";
 
-/** Advice takes the scheduler time in proportion to the cluster. */
+/** The cost of computing advice grows with the cluster, so it is polled rarely, and only on request for large clusters. */
 const ADVICE_INTERVAL_MS = 10_000;
 const ADVICE_HOSTS_MAX = 200;
 
@@ -54,20 +54,20 @@ export function Cluster({ name }: { name: string }): JSX.Element {
 }
 
 function Advice({ cluster, isCheap }: { cluster: string; isCheap: boolean }): JSX.Element {
-  const [asked, setAsked] = useParameter("advice");
+  const [requested, setRequested] = useParameter("advice");
   const { operates } = useRights();
   const path = v1`/clusters/${cluster}/balance`;
-  const advice = useData<Api["AdviceView"]>(isCheap || asked ? path : null, {}, ADVICE_INTERVAL_MS);
-  if (!isCheap && !asked) {
-    return <Card title="Balancing advice" aside={<button onClick={() => setAsked("true")}>Compute</button>} />;
+  const advice = useData<Api["AdviceView"]>(isCheap || requested ? path : null, {}, ADVICE_INTERVAL_MS);
+  if (!isCheap && !requested) {
+    return <Card title="Balancing advice" aside={<button onClick={() => setRequested("true")}>Compute</button>} />;
   }
   const moves = advice.data?.proposals.flatMap(({ moves, reason }) => moves.map((move) => ({ ...move, reason }))) ?? [];
   const run = async () => {
     const { proposals } = await post<Api["AdviceView"]>(path);
-    const begun = `${plural(proposals.flatMap((it) => it.begun ?? []).length, "migration")} began.`;
+    const summary = `${plural(proposals.flatMap((it) => it.begun ?? []).length, "migration")} began.`;
     const refused = proposals.find((it) => it.refused)?.refused;
-    if (refused) throw new ApiError(`${begun} The next was refused: ${refused}`, 409);
-    return begun;
+    if (refused) throw new ApiError(`${summary} The next was refused: ${refused}`, 409);
+    return summary;
   };
   const apply = (
     <Action verb="Balance" of={cluster} hidden={!operates || moves.length === 0} run={run}>

@@ -1,4 +1,4 @@
-// A container VM: its state, the reasons for its placement, its usage and logs, and its actions.
+// The container VM page: state, placement reasons, usage, logs and actions.
 import type { JSX } from "preact";
 import { useState } from "preact/hooks";
 import { type Api, ApiError, type List, get, post, v1 } from "../api";
@@ -9,7 +9,7 @@ import { Action, type Progress } from "../ui/action";
 import { Badge, Card, Facts, Labels, Link, Loaded, Notice, Page, Refusals, Time } from "../ui/basics";
 import { Events } from "../ui/events";
 import { Volumes, vmState } from "../ui/lists";
-import { useSettled } from "../ui/paged";
+import { useDebounced } from "../ui/paged";
 import { Logs } from "./logs";
 import { Usage } from "./usage";
 
@@ -79,8 +79,8 @@ function Details({ vm }: { vm: Vm }): JSX.Element {
 function Actions({ vm }: { vm: Vm }): JSX.Element | null {
   const { operates, seesCell } = useRights();
   const { phase } = vm.state;
-  const change = (verb: string, doing: string) => async (progress: Progress) => {
-    progress.report(`${doing} ${vm.name}…`);
+  const change = (verb: string, progressLabel: string) => async (progress: Progress) => {
+    progress.report(`${progressLabel} ${vm.name}…`);
     const { state, host } = await post<Vm>(v1`/container-vms/${vm.id}/${verb}?wait=true`);
     return state.phase === "running" ? `${vm.name} is running on ${host}.` : `${vm.name} is ${state.phase === "exited" ? "stopped" : state.phase}.`;
   };
@@ -102,7 +102,7 @@ function Actions({ vm }: { vm: Vm }): JSX.Element | null {
 
 function Target({ vm }: { vm: Vm }): JSX.Element {
   const [text, setText] = useState("");
-  const search = useSettled(text.trim());
+  const search = useDebounced(text.trim());
   const query = { search, cluster: search ? undefined : (vm.cluster ?? undefined), condition: "connected", fields: "name", sort: "name", limit: 20 };
   const hosts = useData<List<{ name: string }>>("/v1/hosts", query).data?.items ?? [];
   return (

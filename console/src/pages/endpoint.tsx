@@ -1,4 +1,4 @@
-// An endpoint: its usage against its quota, its settings and its objects.
+// The endpoint page: quota usage, settings, container VMs and volumes.
 import type { JSX } from "preact";
 import { type Api, v1 } from "../api";
 import { bytes, count, cpus } from "../format";

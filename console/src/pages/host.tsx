@@ -1,4 +1,4 @@
-// A host: its resources and container VMs, what its loss would mean, and its drain.
+// The host page: resources, container VMs, failure simulation and drain.
 import type { JSX } from "preact";
 import { useEffect, useState } from "preact/hooks";
 import { type Api, asApiError, get, post, v1 } from "../api";
@@ -61,22 +61,22 @@ function Details({ host }: { host: Api["HostView"] }): JSX.Element {
 }
 
 function WhatIf({ host }: { host: string }): JSX.Element {
-  const [asked, setAsked] = useParameter("what-if");
-  const [answer, setAnswer] = useState<Loading<Api["WhatIfView"]>>({});
-  const ask = () => {
-    setAnswer({});
+  const [requested, setRequested] = useParameter("what-if");
+  const [result, setResult] = useState<Loading<Api["WhatIfView"]>>({});
+  const simulate = () => {
+    setResult({});
     post<Api["WhatIfView"]>("/v1/what-if", { lose: [host] }).then(
-      (data) => setAnswer({ data }),
-      (error) => setAnswer({ error: asApiError(error) }),
+      (data) => setResult({ data }),
+      (error) => setResult({ error: asApiError(error) }),
     );
   };
-  useEffect(() => void (asked && ask()), [asked]);
-  const button = <button onClick={() => (asked ? ask() : setAsked("true"))}>{asked ? "Simulate again" : "Simulate"}</button>;
+  useEffect(() => void (requested && simulate()), [requested]);
+  const button = <button onClick={() => (requested ? simulate() : setRequested("true"))}>{requested ? "Simulate again" : "Simulate"}</button>;
   return (
     <Card title="What if this host fails?" aside={button}>
-      {!asked && <p class="muted">Shows where each container VM would restart. Nothing is changed.</p>}
-      {asked && (
-        <Loaded from={answer}>
+      {!requested && <p class="muted">Shows where each container VM would restart. Nothing is changed.</p>}
+      {requested && (
+        <Loaded from={result}>
           {({ moves, placed, refused }) => (
             <>
               <Notice tone={refused ? "bad" : "good"}>{placed} of {plural(moves.length, "placement")} would find another host.</Notice>
@@ -117,10 +117,10 @@ function Actions({ host }: { host: Api["HostView"] }): JSX.Element | null {
 }
 
 function DrainPreview({ host }: { host: string }): JSX.Element {
-  return <Loaded from={useData<Api["HostDrainView"]>(v1`/hosts/${host}/drain`, {}, 10_000)}>{({ left }) => <Leaving vms={left} isPreview />}</Loaded>;
+  return <Loaded from={useData<Api["HostDrainView"]>(v1`/hosts/${host}/drain`, {}, 10_000)}>{({ left }) => <DrainTable vms={left} isPreview />}</Loaded>;
 }
 
-function Leaving({ vms, isPreview }: { vms: Api["LeavingView"][]; isPreview?: boolean }): JSX.Element {
+function DrainTable({ vms, isPreview }: { vms: Api["LeavingView"][]; isPreview?: boolean }): JSX.Element {
   return (
     <Table<Api["LeavingView"]>
       rows={vms}
@@ -137,9 +137,9 @@ function Leaving({ vms, isPreview }: { vms: Api["LeavingView"][]; isPreview?: bo
 async function drain(host: string, progress: Progress): Promise<string> {
   const path = v1`/hosts/${host}/drain`;
   let { left } = await post<Api["HostDrainView"]>(path);
-  const all = left.length;
+  const total = left.length;
   while (left.length > 0 && progress.isWatched()) {
-    progress.report(<><p>{left.length} of {plural(all, "container VM")} left.</p><Leaving vms={left} /></>, 1 - left.length / all);
+    progress.report(<><p>{left.length} of {plural(total, "container VM")} left.</p><DrainTable vms={left} /></>, 1 - left.length / total);
     await pause(500);
     ({ left } = await get<Api["HostDrainView"]>(path));
   }

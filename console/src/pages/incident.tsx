@@ -1,4 +1,4 @@
-// A host failure as a timeline, with the recovery of each container VM.
+// The incident page: the timeline of a host failure, and the recovery of each container VM.
 import type { JSX } from "preact";
 import { type Api, v1 } from "../api";
 import { clock, duration, sentence } from "../format";
@@ -57,16 +57,16 @@ function Timeline({ incident }: { incident: Api["IncidentView"] }): JSX.Element 
 }
 
 function Recovery({ incident }: { incident: Api["IncidentView"] }): JSX.Element {
-  const { began_at_ms: began, casualties } = incident;
+  const { began_at_ms: startMs, casualties } = incident;
   const end = (vm: Api["CasualtyView"]) => vm.restarted_at_ms ?? (vm.fate === "ended" ? (vm.fenced_at_ms ?? vm.decided_at_ms) : Date.now());
-  const whole = Math.max(1, ...casualties.map((vm) => end(vm) - began));
+  const longestMs = Math.max(1, ...casualties.map((vm) => end(vm) - startMs));
   const bar = (vm: Api["CasualtyView"]) => {
     const fenced = vm.fenced_at_ms ?? end(vm);
-    const width = (ms: number) => ({ width: `${(100 * Math.max(0, ms)) / whole}%` });
+    const width = (ms: number) => ({ width: `${(100 * Math.max(0, ms)) / longestMs}%` });
     return (
       <div class="meter">
-        <div class="muted">{duration(end(vm) - began)}</div>
-        <div class="track"><i class="warn" style={width(fenced - began)} /><i class="busy" style={width(end(vm) - fenced)} /></div>
+        <div class="muted">{duration(end(vm) - startMs)}</div>
+        <div class="track"><i class="warn" style={width(fenced - startMs)} /><i class="busy" style={width(end(vm) - fenced)} /></div>
       </div>
     );
   };

@@ -16,7 +16,7 @@ import { Datastore, Volume } from "./storage";
 export interface Section {
   path: string;
   title: string;
-  /** Pressed after `g`, it opens the section. */
+  /** Keyboard shortcut: `g` followed by this key opens the section. */
   key: string;
   forTenants?: boolean;
   All: ComponentType<{ title: string }>;

@@ -1,4 +1,4 @@
-// The last lines of a container's output. The view follows the end unless the user scrolls up.
+// The last lines of a container's output. The view scrolls to new lines unless the user has scrolled up.
 import type { JSX } from "preact";
 import { useLayoutEffect, useRef, useState } from "preact/hooks";
 import { type Api, v1 } from "../api";
@@ -10,8 +10,8 @@ const INTERVAL_MS = 2_000;
 const ESCAPE = String.fromCharCode(27);
 const TERMINAL_SEQUENCE = new RegExp(`${ESCAPE}\\[[0-9;?]*[A-Za-z]`, "g");
 
-/** Without colours, and with other control characters made visible. */
-function plain(text: string): string {
+/** Strips ANSI escape sequences, and replaces other control characters except tab with U+FFFD. */
+function sanitize(text: string): string {
   return text.replace(TERMINAL_SEQUENCE, "").replace(/(?!\t)[\p{Cc}\p{Bidi_Control}]/gu, "\uFFFD");
 }
 
@@ -35,7 +35,7 @@ export function Logs({ id }: { id: string }): JSX.Element {
         {({ lines, truncated }) =>
           lines.length === 0 ? <Empty>No output yet.</Empty> : (
             <pre class="logs" ref={view} onScroll={onScroll} tabIndex={0}>
-              {lines.map((line) => <div class={line.stream}><time>{clock(line.at_ms)}</time><span>{plain(line.text)}</span></div>)}
+              {lines.map((line) => <div class={line.stream}><time>{clock(line.at_ms)}</time><span>{sanitize(line.text)}</span></div>)}
               {truncated && <div>Long lines are cut. Use docker logs to read them.</div>}
             </pre>
           )

@@ -1,4 +1,4 @@
-// A cluster's hosts with their container VMs. A VM that changes its host glides there.
+// The map of a cluster's hosts and their container VMs. A VM's move to another host is animated.
 import type { JSX } from "preact";
 import { useLayoutEffect, useRef } from "preact/hooks";
 import type { Api } from "../api";
@@ -16,10 +16,10 @@ interface Position {
 
 export function ClusterMap({ hosts, empty }: { hosts: Api["MapHostView"][]; empty: string }): JSX.Element {
   const map = useRef<HTMLDivElement>(null);
-  // A VM is on no host for a moment during a failover, so positions outlive their elements.
+  // During a failover a VM briefly has no host and no element, so its last position is stored here.
   const positions = useRef(new Map<string, Position>());
   useLayoutEffect(() => {
-    const isStill = matchMedia("(prefers-reduced-motion: reduce)").matches;
+    const prefersReducedMotion = matchMedia("(prefers-reduced-motion: reduce)").matches;
     for (const chip of map.current?.querySelectorAll<HTMLAnchorElement>("a[data-host]") ?? []) {
       const now = { host: chip.dataset.host, left: chip.offsetLeft, top: chip.offsetTop };
       const before = positions.current.get(chip.href);
@@ -27,7 +27,7 @@ export function ClusterMap({ hosts, empty }: { hosts: Api["MapHostView"][]; empt
       if (!before || before.host === now.host) continue;
       chip.animate([{ boxShadow: "0 0 0 3px var(--busy)" }, { boxShadow: "0 0 0 3px transparent" }], 4000);
       const from = `translate(${before.left - now.left}px, ${before.top - now.top}px)`;
-      if (!isStill) chip.animate([{ transform: from }, { transform: "none" }], { duration: 900, easing: "ease-in-out" });
+      if (!prefersReducedMotion) chip.animate([{ transform: from }, { transform: "none" }], { duration: 900, easing: "ease-in-out" });
     }
   }, [hosts]);
   if (hosts.length === 0) return <Empty>{empty}</Empty>;

@@ -1,4 +1,4 @@
-// The first page: health, capacity by cluster, and what needs attention.
+// The overview page: health, capacity by cluster, and problems that need attention.
 import type { ComponentChildren, JSX } from "preact";
 import { useContext } from "preact/hooks";
 import { type Api, v1 } from "../api";
@@ -67,10 +67,10 @@ function Schedulers({ view }: { view?: Api["ReplicasView"] }): JSX.Element {
 }
 
 function Capacity({ clusters }: { clusters: Api["ClusterSummaryView"][] }): JSX.Element {
-  const isCut = clusters.length > CLUSTERS_MAX;
-  const fullness = (it: Api["ClusterSummaryView"]) => it.allocated.memory_bytes / Math.max(1, it.allocatable.memory_bytes);
-  const rows = isCut ? [...clusters].sort((a, b) => fullness(b) - fullness(a)).slice(0, CLUSTERS_MAX) : clusters;
-  const aside = isCut && <a href={href("clusters")}>The {CLUSTERS_MAX} fullest of {plural(clusters.length, "cluster")}</a>;
+  const isTruncated = clusters.length > CLUSTERS_MAX;
+  const memoryUtilization = (it: Api["ClusterSummaryView"]) => it.allocated.memory_bytes / Math.max(1, it.allocatable.memory_bytes);
+  const rows = isTruncated ? [...clusters].sort((a, b) => memoryUtilization(b) - memoryUtilization(a)).slice(0, CLUSTERS_MAX) : clusters;
+  const aside = isTruncated && <a href={href("clusters")}>The {CLUSTERS_MAX} fullest of {plural(clusters.length, "cluster")}</a>;
   return (
     <Card title="Capacity by cluster" aside={aside}>
       <Table

@@ -1,4 +1,4 @@
-// The pages of a datastore and of a volume.
+// The datastore page and the volume page.
 import type { JSX } from "preact";
 import { type Api, v1 } from "../api";
 import { bytes, duration, sentence } from "../format";
@@ -61,7 +61,7 @@ export function Volume({ name }: { name: string }): JSX.Element {
                     Datastore: view.datastore && <Link kind="datastores" name={view.datastore} />,
                     Location: <code>{view.place}</code>,
                     Created: <Time at={view.created_at_ms} />,
-                    "Last job": job && <>{job.kind} <Badge state={job.state} /> {job.state === "going" && `${job.percent}%`} {job.error ?? job.note}</>,
+                    "Last job": job && <>{job.kind} <Badge state={job.state === "going" ? "running" : job.state} /> {job.state === "going" && `${job.percent}%`} {job.error ?? job.note}</>,
                   }}
                 />
               </Card>

@@ -1,4 +1,4 @@
-// Graphs of a container VM's usage. The cell stores no history, so they start when the page opens.
+// Graphs of a container VM's usage. The cell stores no history, so sampling starts when the page opens.
 import type { JSX } from "preact";
 import { useEffect, useState } from "preact/hooks";
 import { type Api, v1 } from "../api";
@@ -18,7 +18,7 @@ export function Usage({ vm }: { vm: Api["ContainerVmView"] }): JSX.Element {
   const [samples, setSamples] = useState<Sample[]>([]);
   useEffect(() => {
     const sample = latest.data;
-    // The counters of another run start at 0 again.
+    // Counters reset when the VM restarts, so samples from other epochs are dropped.
     if (sample) setSamples((all) => [...all.filter((it) => it.epoch === sample.epoch && it.at_ms < sample.at_ms), sample].slice(-POINTS_MAX));
   }, [latest.data]);
   const rate = (counter: (sample: Sample) => number) =>

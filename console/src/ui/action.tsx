@@ -1,4 +1,4 @@
-// A button that asks for confirmation, runs a change, and shows its progress and result.
+// A button that asks for confirmation, runs an operation, and shows its progress and result.
 import type { ComponentChildren, JSX } from "preact";
 import { useLayoutEffect, useRef, useState } from "preact/hooks";
 import { type ApiError, asApiError } from "../api";
@@ -6,20 +6,20 @@ import { refreshAll } from "../live";
 import { Failure, Notice } from "./basics";
 
 export interface Progress {
-  /** `share` is between 0 and 1, if it is known. */
+  /** Updates the progress display. `share` is the completed fraction, from 0 to 1, if known. */
   report: (text: ComponentChildren, share?: number) => void;
-  /** False once the dialog is closed. The change itself goes on. */
+  /** Returns false once the dialog is closed. Closing the dialog does not cancel the operation. */
   isWatched: () => boolean;
 }
 
 interface ActionProps {
   verb: string;
-  /** The name of the object. */
+  /** The name of the object that the action applies to. */
   of: string;
-  /** Hides the button, but not a dialog that is open. */
+  /** Hides the button. An open dialog stays visible. */
   hidden?: boolean;
   danger?: boolean;
-  /** Returns the sentence that reports success. */
+  /** Performs the operation and returns the success message. */
   run: (progress: Progress, form: FormData) => Promise<string>;
   children: ComponentChildren;
 }
@@ -59,12 +59,12 @@ function Dialog({ verb, of, danger, run, children, onClose }: ActionProps & { on
     refreshAll();
   };
   const { running, done, error } = step;
-  const isAsking = !running && !done;
+  const isConfirming = !running && !done;
   return (
     <dialog ref={dialog} onClose={onClose} aria-label={`${verb} ${of}`}>
       <form onSubmit={submit}>
         <h2>{verb} {of}</h2>
-        <div hidden={!isAsking}>{children}</div>
+        <div hidden={!isConfirming}>{children}</div>
         {running && (
           <div role="status">
             {running.share === undefined ? <progress key="unknown" /> : <progress value={running.share} />}
@@ -75,8 +75,8 @@ function Dialog({ verb, of, danger, run, children, onClose }: ActionProps & { on
         {done && <Notice tone="good">{done}</Notice>}
         {error && <Failure error={error} />}
         <footer>
-          <button type="button" onClick={() => dialog.current?.close()}>{isAsking ? "Cancel" : "Close"}</button>
-          {isAsking && <button class={danger ? "danger" : "primary"}>{verb}</button>}
+          <button type="button" onClick={() => dialog.current?.close()}>{isConfirming ? "Cancel" : "Close"}</button>
+          {isConfirming && <button class={danger ? "danger" : "primary"}>{verb}</button>}
         </footer>
       </form>
     </dialog>

@@ -1,4 +1,4 @@
-// The small components that every page is made of.
+// Basic components shared by all pages.
 import type { ComponentChildren, JSX } from "preact";
 import { useEffect } from "preact/hooks";
 import type { Api, ApiError } from "../api";
@@ -78,17 +78,17 @@ export function Refusals({ explanation }: { explanation: Api["ExplanationView"] 
   return <ul>{explanation.hosts.slice(0, 10).map((it) => <li><b>{it.host}</b>: {it.reason}</li>)}</ul>;
 }
 
-/** Shows the data, or why there is none. A lost connection has one banner for the whole page. */
+/** Renders the data, a loading indicator or the error. A refresh without a response is left to the page-wide banner. */
 export function Loaded<T>(props: { from: Loading<T>; children: (data: T) => ComponentChildren }): JSX.Element {
   const { data, error } = props.from;
   if (data === undefined) return error ? <Failure error={error} /> : <p class="empty" aria-busy="true">Loading…</p>;
   return <>{error && error.status > 0 && <Failure error={error} />}{props.children(data)}</>;
 }
 
-/** Facts without a value are left out. */
+/** A list of names and values. Entries without a value are omitted. */
 export function Facts({ of }: { of: Record<string, ComponentChildren> }): JSX.Element {
-  const given = Object.entries(of).filter(([, value]) => value || value === 0);
-  return <dl>{given.map(([name, value]) => <div key={name}><dt>{name}</dt><dd>{value}</dd></div>)}</dl>;
+  const entries = Object.entries(of).filter(([, value]) => value || value === 0);
+  return <dl>{entries.map(([name, value]) => <div key={name}><dt>{name}</dt><dd>{value}</dd></div>)}</dl>;
 }
 
 export function Labels({ of }: { of?: Record<string, string> }): JSX.Element | null {
@@ -102,14 +102,14 @@ interface MeterProps {
   used: number;
   limit?: number | null;
   unit: (value: number) => string;
-  /** The limit may be exceeded, so reaching it is no warning. */
+  /** The limit may be exceeded, so the bar never takes a warning colour. */
   isSoft?: boolean;
 }
 
 export function Meter({ label, used, limit, unit, isSoft }: MeterProps): JSX.Element {
   const share = limit ? used / limit : 0;
   const level = isSoft || share < 0.75 ? "busy" : share < 0.9 ? "warn" : "bad";
-  // "3 of 4 CPUs", but "3 GiB of 4 GiB".
+  // The unit is repeated except for CPUs: "3 of 4 CPUs", but "3 GiB of 4 GiB".
   const text = typeof limit === "number" ? `${unit(used).replace(/ CPUs?$/, "")} of ${unit(limit)}` : `${unit(used)}, no limit`;
   return (
     <div class="meter">
@@ -124,12 +124,12 @@ export function Time({ at }: { at: number }): JSX.Element {
   return <time dateTime={date.toISOString()} title={date.toLocaleString()}>{ago(at)}</time>;
 }
 
-const OF_TENANTS = ["container-vms", "volumes", "endpoints"];
+const TENANT_KINDS = ["container-vms", "volumes", "endpoints"];
 
 /** A link to an object, or plain text if the user may not see its page. */
 export function Link(props: Children & { kind: string; name?: string | number | null }): JSX.Element {
   const { kind, name, children } = props;
-  const isVisible = useRights().seesCell || OF_TENANTS.includes(kind);
+  const isVisible = useRights().seesCell || TENANT_KINDS.includes(kind);
   const hasPage = name && isVisible && !(kind === "endpoints" && name === "system");
   return hasPage ? <a href={href(kind, name)}>{children ?? name}</a> : <>{children ?? name ?? "–"}</>;
 }

@@ -4,7 +4,7 @@ import type { Api, Query } from "../api";
 import { useData } from "../live";
 import { Badge, Card, Empty, Link, Loaded, Time } from "./basics";
 
-const WITH_PAGES = ["cluster", "host", "datastore", "endpoint", "container-vm"];
+const KINDS_WITH_PAGES = ["cluster", "host", "datastore", "endpoint", "container-vm"];
 
 export function Events({ query, title = "Recent events" }: { query?: Query; title?: string }): JSX.Element {
   const page = useData<Api["EventPageView"]>("/v1/events", { newest: true, limit: 8, ...query });
@@ -29,7 +29,7 @@ export function Events({ query, title = "Recent events" }: { query?: Query; titl
 
 function Subject({ event }: { event: Api["EventView"] }): JSX.Element {
   const target = event.kind === "container-vm" ? event.id : event.name;
-  const hasPage = event.name && WITH_PAGES.includes(event.kind);
+  const hasPage = event.name && KINDS_WITH_PAGES.includes(event.kind);
   return (
     <>
       <span class="muted">{event.kind.replace("-vm", " VM")} </span>

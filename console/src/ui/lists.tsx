@@ -1,4 +1,4 @@
-// The table of each kind of object. A list page and the pages of related objects show the same one.
+// One table for each kind of object, shared by its list page and the pages of related objects.
 import type { JSX } from "preact";
 import type { Api, Query } from "../api";
 import { bytes, count, cpus, duration, plural } from "../format";
@@ -7,14 +7,14 @@ import { Paged } from "./paged";
 
 export interface ListProps {
   query?: Query;
-  /** Columns that would be the same in every row. */
+  /** Columns to omit, such as a column with the same value in every row. */
   without?: string[];
   empty?: string;
 }
 
-function listOf<T>(path: string, defaults: Query, none: string, all: Columns<T>) {
-  return ({ query, without = [], empty = none }: ListProps): JSX.Element => {
-    const columns = Object.fromEntries(Object.entries(all).filter(([name]) => !without.includes(name)));
+function listOf<T>(path: string, defaults: Query, defaultEmpty: string, allColumns: Columns<T>) {
+  return ({ query, without = [], empty = defaultEmpty }: ListProps): JSX.Element => {
+    const columns = Object.fromEntries(Object.entries(allColumns).filter(([name]) => !without.includes(name)));
     return <Paged<T> path={path} query={{ ...defaults, ...query }}>{(rows) => <Table columns={columns} rows={rows} empty={empty} />}</Paged>;
   };
 }
@@ -67,7 +67,7 @@ export const Clusters = listOf<Api["ClusterView"]>("/v1/clusters", {}, "No clust
   "Memory allocated": (cluster) => <Meter used={cluster.charged.memory_bytes} limit={cluster.capacity.memory_bytes} unit={bytes} isSoft />,
 });
 
-/** Without `hosts`, which can name every host of the cell. */
+/** Datastore fields to fetch. Omits `hosts`, which can list every host of the cell. */
 export const DATASTORE_FIELDS = "id,name,class,capacity_bytes,free_bytes,charged_bytes,maintenance,locks,recovery_seconds,alarm";
 
 export function datastoreState(datastore: Api["DatastoreView"]): string {

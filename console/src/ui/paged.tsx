@@ -13,7 +13,7 @@ interface PagedProps<T> {
 }
 
 export function Paged<T>(props: PagedProps<T>): JSX.Element {
-  // Another filter starts at the first page again.
+  // The key resets the list to its first page when the query changes.
   return <Pages key={withQuery(props.path, props.query)} {...props} />;
 }
 
@@ -35,22 +35,22 @@ function Pages<T>({ path, query, children }: PagedProps<T>): JSX.Element {
   );
 }
 
-/** The value once it has stopped changing. */
-export function useSettled(value: string): string {
-  const [settled, setSettled] = useState(value);
+/** Returns `value` once it has been unchanged for 150 ms. */
+export function useDebounced(value: string): string {
+  const [debounced, setDebounced] = useState(value);
   useEffect(() => {
-    const timer = setTimeout(() => setSettled(value), 150);
+    const timer = setTimeout(() => setDebounced(value), 150);
     return () => clearTimeout(timer);
   }, [value]);
-  return settled;
+  return debounced;
 }
 
-/** A text box for the parameter `search`, and its settled value. */
+/** Returns a text box bound to the URL parameter `search`, and its debounced value. */
 export function useNameFilter(): [JSX.Element, string] {
   const [search, setSearch] = useParameter("search");
   const label = "Filter by name";
   const box = <input type="search" aria-label={label} placeholder={label} value={search} onInput={(event) => setSearch(event.currentTarget.value)} />;
-  return [box, useSettled(search.trim())];
+  return [box, useDebounced(search.trim())];
 }
 
 export function Choice({ parameter, choices }: { parameter: string; choices: string[] }): JSX.Element {

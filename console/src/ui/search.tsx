@@ -1,10 +1,10 @@
-// The search box. Each kind of object is searched by the API, a few results at a time.
+// The search box. It sends one API request for each kind of object, limited to a few results.
 import type { JSX } from "preact";
 import { useEffect, useState } from "preact/hooks";
 import { type List, asApiError, get, v1 } from "../api";
 import { href, navigate } from "../router";
 import { useRights } from "../session";
-import { useSettled } from "./paged";
+import { useDebounced } from "./paged";
 
 interface Named {
   name: string;
@@ -16,8 +16,8 @@ interface Result {
   link: string;
 }
 
-const OF_CELL = { clusters: "cluster", hosts: "host", datastores: "datastore" };
-const OF_TENANT = { endpoints: "endpoint", "container-vms": "container VM", volumes: "volume" };
+const CELL_KINDS = { clusters: "cluster", hosts: "host", datastores: "datastore" };
+const TENANT_KINDS = { endpoints: "endpoint", "container-vms": "container VM", volumes: "volume" };
 
 async function find(search: string, kinds: Record<string, string>): Promise<Result[]> {
   const fields = "name,endpoint";
@@ -38,18 +38,18 @@ async function find(search: string, kinds: Record<string, string>): Promise<Resu
 export function Search(): JSX.Element {
   const { seesCell } = useRights();
   const [text, setText] = useState("");
-  const [found, setFound] = useState({ search: "", results: [] as Result[], none: "" });
+  const [found, setFound] = useState({ search: "", results: [] as Result[], emptyMessage: "" });
   const [selected, setSelected] = useState(0);
-  const search = useSettled(text.trim());
+  const search = useDebounced(text.trim());
   useEffect(() => {
     let isCurrent = true;
-    const show = (results: Result[], none: string) => {
+    const show = (results: Result[], emptyMessage: string) => {
       if (!isCurrent) return;
-      setFound({ search, results, none });
+      setFound({ search, results, emptyMessage });
       setSelected(0);
     };
     if (search) {
-      find(search, seesCell ? { ...OF_CELL, ...OF_TENANT } : OF_TENANT).then(
+      find(search, seesCell ? { ...CELL_KINDS, ...TENANT_KINDS } : TENANT_KINDS).then(
         (results) => show(results, `Nothing is named like “${search}”.`),
         (error) => show([], asApiError(error).message),
       );
@@ -88,7 +88,7 @@ export function Search(): JSX.Element {
             {result.name} <span class="muted">{result.kind}</span>
           </li>
         ))}
-        {results.length === 0 && <li class="muted">{found.none}</li>}
+        {results.length === 0 && <li class="muted">{found.emptyMessage}</li>}
       </ul>
     </div>
   );
