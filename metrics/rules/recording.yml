@@ -19,7 +19,7 @@ groups:
           max by (cell, endpoint, resource) (berth_endpoint_usage)
           / max by (cell, endpoint, resource) (berth_endpoint_quota > 0)
   - name: berth-usage
-    # Adds the endpoint's name to the series of containers, so that a dashboard reads only its own.
+    # Adds the endpoint's name to per-container series, so that a dashboard can select one endpoint's series.
     rules:
       - record: container:berth_vm:info
         expr: |-

@@ -1,4 +1,4 @@
-# Run with `promtool test rules tests.yml`. Each alert is checked before and after its cause.
+# Run with `promtool test rules tests.yml`. Each alert is checked before and after its condition occurs.
 rule_files: [recording.yml, alerts.yml]
 evaluation_interval: 1m
 group_eval_order: [berth-capacity, berth-usage, berth-alerts]

@@ -1,4 +1,4 @@
-"""The ceilings: berth's guest kernel and the same images under plain QEMU, with the fastest devices."""
+"""Measures upper bounds: berth's guest kernel and benchmark images under plain QEMU, with the fastest devices."""
 import dataclasses
 import json
 import os
@@ -37,7 +37,7 @@ def root_disk(setup: Setup, image: str) -> Path:
 
 
 def qemu(setup: Setup, name: str, image: str, script: str) -> list[str]:
-    """The command line of a VM that runs `script`, with the image mounted at /image."""
+    """Returns the command line of a VM that runs `script`, with the image mounted at /image."""
     folder = setup.work / name
     folder.mkdir(exist_ok=True)
     shutil.copy(setup.busybox, folder / "busybox")
@@ -56,7 +56,7 @@ def qemu(setup: Setup, name: str, image: str, script: str) -> list[str]:
 
 
 def tcp(setup: Setup) -> float:
-    """MiB/s between two VMs with taps on one bridge, without filters."""
+    """Returns the TCP throughput in MiB/s between two VMs with taps on one bridge, without filters."""
     vhost = "on" if ACCELERATOR == "kvm" and os.path.exists("/dev/vhost-net") else "off"
 
     def vm(number: int, arguments: str) -> list[str]:
@@ -78,7 +78,7 @@ def tcp(setup: Setup) -> float:
 
 @dataclasses.dataclass
 class Disk:
-    """A disk that bypasses the host's cache. The defaults are those of a volume."""
+    """Options of a disk that bypasses the host's page cache. The defaults match a berth volume."""
     format: str = "qcow2"
     image: str = "cluster_size=64k"
     aio: str = "threads"
@@ -100,7 +100,7 @@ DISK_OPTIONS = {
 
 
 def disk(setup: Setup, options: Disk) -> list[float]:
-    """Sequential read and write MiB/s, then random reads and writes of 4 KiB per second, with 16 in flight per vCPU."""
+    """Returns sequential read and write MiB/s, then random 4 KiB read and write IOPS at queue depth 16 per vCPU."""
     blank, path = setup.work / "blank.raw", setup.work / "volume"
     run("mkfs.ext4", "-q", "-F", "-E", "lazy_itable_init=0", blank, "1G")
     run("qemu-img", "create", "-f", options.format, "-o", options.image, path, "1G")
@@ -116,5 +116,5 @@ def disk(setup: Setup, options: Disk) -> list[float]:
     jobs = [line.split(";") for line in output.splitlines() if line.startswith("3;fio")]
     if len(jobs) != 4:
         raise RuntimeError(f"fio failed in the guest:\n{output}")
-    # Fields 7 and 48 of fio's terse format are the read and write KiB/s. The operations per second follow them.
+    # Fields 7 and 48 of fio's terse format are the read and write KiB/s. Fields 8 and 49 are the IOPS.
     return [int(jobs[0][6]) / 1024, int(jobs[1][47]) / 1024, int(jobs[2][7]), int(jobs[3][48])]

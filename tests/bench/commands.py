@@ -12,7 +12,7 @@ BURST = 20
 
 
 def measure(setup: Setup, host: str) -> dict[str, float]:
-    """The median milliseconds of each command. Removes all containers of the endpoint."""
+    """Returns each command's median time in milliseconds. Removes all containers of the endpoint."""
     samples: dict[str, list[float]] = {}
 
     def docker(line: str) -> None:
@@ -20,10 +20,10 @@ def measure(setup: Setup, host: str) -> dict[str, float]:
 
     def timed(name: str, line: str, count: int = 1, clients: int = 1) -> None:
         for number in range(count):
-            began = time.monotonic()
+            started = time.monotonic()
             with concurrent.futures.ThreadPoolExecutor(clients) as pool:
                 list(pool.map(docker, [line.format(number)] * clients))
-            samples.setdefault(name, []).append((time.monotonic() - began) * 1000)
+            samples.setdefault(name, []).append((time.monotonic() - started) * 1000)
 
     def reset() -> None:
         if containers := run("docker", "-H", host, "ps", "-aq"):
@@ -63,7 +63,7 @@ def measure(setup: Setup, host: str) -> dict[str, float]:
         if not filecmp.cmp(setup.work / "in", setup.work / "out", shallow=False):
             raise RuntimeError("the file that was copied out differs from the original")
         reset()
-    # The first starts create the template.
+    # The first few runs create the VM template for this memory size.
     timed("`run --rm -m 2g`", "run --rm -m 2g busybox true", 11)
     reset()
     timed("The same with `berth.boot=cold`", "run --rm -m 2g -l berth.boot=cold busybox true", setup.rounds)

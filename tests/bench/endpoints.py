@@ -13,7 +13,7 @@ ENGINE = "198.18.0.3"
 
 
 def create_lan() -> None:
-    """Connects this namespace to one for an external machine, and one for Docker Engine and its firewall."""
+    """Bridges this network namespace to two new namespaces: an external machine, and Docker Engine with its firewall."""
     Path("/run/netns").mkdir(exist_ok=True)
     run("mount", "-t", "tmpfs", "none", "/run/netns")
     # sysfs shows the interfaces of the namespace that mounted it.
@@ -40,7 +40,7 @@ def cell(setup: Setup, image: str, *options: str) -> Iterator[None]:
 
 @contextlib.contextmanager
 def engine(setup: Setup, image: str) -> Iterator[str]:
-    """Yields its DOCKER_HOST."""
+    """Starts a Docker Engine and yields its DOCKER_HOST."""
     root = Path(tempfile.mkdtemp(dir=setup.work))
     host = f"unix://{root}/socket"
     (root / "config").write_text("{}")

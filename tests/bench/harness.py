@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
-Word = str | int | Path
+Argument = str | int | Path
 Figures = dict[tuple[str, str], float]
 
 
@@ -23,22 +23,22 @@ class Setup:
     rounds: int
     traces: list[Path]
 
-    def bench(self, *arguments: Word) -> Figures:
+    def bench(self, *arguments: Argument) -> Figures:
         """Runs `berth bench`, and returns its figures by case and name. A failed check raises an error."""
         lines = map(json.loads, run(self.berth, "bench", *arguments, "--json").splitlines())
         return {(line["case"], line["figure"]): line["value"] for line in lines if "figure" in line}
 
 
-def run(*command: Word) -> str:
-    words = list(map(str, command))
-    done = subprocess.run(words, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=1800)
-    if done.returncode:
-        raise RuntimeError(f"`{' '.join(words)}` failed:\n{done.stdout[-2000:]}{done.stderr[-2000:]}")
-    return done.stdout
+def run(*command: Argument) -> str:
+    argv = list(map(str, command))
+    result = subprocess.run(argv, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=1800)
+    if result.returncode:
+        raise RuntimeError(f"`{' '.join(argv)}` failed:\n{result.stdout[-2000:]}{result.stderr[-2000:]}")
+    return result.stdout
 
 
 @contextlib.contextmanager
-def daemon(log: Path, *command: Word, ready: str = "") -> Iterator[None]:
+def daemon(log: Path, *command: Argument, ready: str = "") -> Iterator[None]:
     """Runs a program for the duration of the block, which starts once the program has printed `ready`."""
     with log.open("w") as output:
         process = subprocess.Popen(list(map(str, command)), stdin=subprocess.DEVNULL, stdout=output, stderr=output)
@@ -64,7 +64,7 @@ def wait_until(what: str, condition: Callable[[], object]) -> None:
 
 
 def wait_until_idle() -> None:
-    """Waits for a second in which less than half a core is busy, such as after the warm pools are full."""
+    """Waits until CPU usage stays below half a core for one second, for example once the warm pools have filled."""
     def idle_seconds() -> float:
         return float(Path("/proc/uptime").read_text().split()[1])
 

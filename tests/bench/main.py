@@ -1,4 +1,4 @@
-"""Measures berth beside Docker Engine, Nomad and plain QEMU, and prints Markdown tables.
+"""Benchmarks berth against Docker Engine, Nomad and plain QEMU, and prints Markdown tables.
 
 Everything runs in temporary network namespaces without a route to the outside. It needs root.
 """
@@ -137,7 +137,7 @@ def main() -> None:
     if missing := [path for path in (*options.trace, options.directory) if not path.exists()]:
         parser.error(f"{missing[0]} does not exist")
     if not options.inputs:
-        # xtask has the arguments checked before it builds anything.
+        # xtask first runs this script without --inputs, to validate the arguments before it builds anything.
         print("parts:", *(options.parts or PARTS))
         return
     for name in [name for name in os.environ if name.startswith(("DOCKER_", "BERTH_"))]:

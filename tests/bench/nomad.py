@@ -38,7 +38,7 @@ def configuration(folder: Path, port: int) -> Path:
 
 
 def has_keyring() -> bool:
-    """The leader creates it after its election, and cannot place anything before."""
+    """Returns whether the keyring exists. Nomad's leader creates it once elected, and cannot place jobs without it."""
     try:
         return bool(http(PORTS[0], ".well-known/jwks.json")["keys"])
     except OSError:
@@ -46,7 +46,7 @@ def has_keyring() -> bool:
 
 
 def register_nodes(rpc_port: int, hosts: int) -> None:
-    # xtask fetches it only after the arguments are checked.
+    # Imported late: xtask installs msgpack only after this script has validated its arguments.
     import msgpack  # type: ignore
 
     cores = [{"ID": core, "Grade": True, "BaseSpeed": 16000, "MaxSpeed": 16000} for core in range(4)]
@@ -95,7 +95,7 @@ def placements_per_second(work: Path, hosts: int, jobs: int) -> float:
         wait_until("Nomad's leader", has_keyring)
         leader = int(http(PORTS[0], "v1/status/leader").split(":")[1]) - 1
         register_nodes(leader + 1, hosts)
-        began = time.monotonic()
+        started = time.monotonic()
         for evaluation in list(pool.map(lambda number: submit(leader, number), range(jobs))):
             wait_for_placement(leader, evaluation)
-        return jobs * JOB_SIZE / (time.monotonic() - began)
+        return jobs * JOB_SIZE / (time.monotonic() - started)

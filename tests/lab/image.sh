@@ -1,6 +1,6 @@
 #!/bin/sh
 # Builds the lab host: Debian 13 with systemd, an NFS server and the package's dependencies, but no berth.
-# usage: image.sh DIRECTORY     makes root.ext4, vmlinuz, initrd.img and the program `qemu` there
+# usage: image.sh DIRECTORY     writes root.ext4, vmlinuz, initrd.img and a `qemu` wrapper to DIRECTORY
 set -eu
 out=$1
 root=$out/tree
@@ -13,7 +13,7 @@ echo h1 > "$root/etc/hostname"
 printf '127.0.0.1 localhost\n192.0.2.1 h1 cell.example\n' > "$root/etc/hosts"
 : > "$root/etc/resolv.conf"
 printf 'kvm_amd\nipmi_si\nipmi_watchdog\n' > "$root/etc/modules-load.d/lab.conf"
-# Either could take /dev/watchdog first.
+# Either driver could claim /dev/watchdog before the IPMI watchdog does.
 mkdir -p "$root/etc/modprobe.d"
 printf 'blacklist i6300esb\nblacklist iTCO_wdt\n' > "$root/etc/modprobe.d/lab.conf"
 cat > "$root/etc/fstab" <<'END'
@@ -48,7 +48,7 @@ WantedBy=multi-user.target
 END
 chroot "$root" systemctl enable lab.service lab-network.service
 chroot "$root" systemctl disable nfs-blkmap.service
-# These only take time.
+# The lab does not need these units, and they slow it down.
 chroot "$root" systemctl mask apt-daily.timer apt-daily-upgrade.timer dpkg-db-backup.timer e2scrub_all.timer \
     e2scrub_reap.service fstrim.timer serial-getty@ttyS0.service getty@tty1.service getty-static.service \
     ldconfig.service systemd-hwdb-update.service systemd-journal-catalog-update.service

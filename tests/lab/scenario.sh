@@ -1,6 +1,6 @@
 #!/bin/bash
-# Runs on the lab host at each boot; see xtask/src/lab.rs. /media has the package and an image. The first check that
-# fails ends it. It leaves its status, the journal and a process list in /lab.
+# Runs on the lab host at each boot; see xtask/src/lab.rs. /media holds the package and an image.
+# Stops at the first failed check. Writes its exit status, the journal and a process list to /lab.
 set -eEuo pipefail
 STATE=/var/lib/lab
 LEASE=30
@@ -22,7 +22,7 @@ await() { # SECONDS COMMAND...
         sleep 2
     done
 }
-same() { [ "$1" = "$2" ] || { echo "expected '$2', got '$1'"; return 1; }; }
+assert_equal() { [ "$1" = "$2" ] || { echo "expected '$2', got '$1'"; return 1; }; }
 next_boot() { echo "$1" > $STATE/phase; sync; }
 
 vm() { berth get container-vm app -o json | jq -r "$1"; }
@@ -31,7 +31,7 @@ has_restarted() { local now; now=$(started) && [[ $now == true* && $now != "$1" 
 group() { echo /sys/fs/cgroup/machine.slice/berth-vms.service/berth-h?-*/berth-"$(docker inspect -f '{{.Id}}' app)"-*; }
 qemu() { head -1 "$(group)/cgroup.procs"; }
 metric() { curl -s 127.0.0.1:7161/metrics | grep -E "$1"; }
-writes() { timeout 100 docker exec app sh -c 'for f in /f /data/f; do dd if=/dev/urandom of=$f bs=4k count=3 conv=fsync || exit; done' 2> /dev/null; }
+can_write() { timeout 100 docker exec app sh -c 'for f in /f /data/f; do dd if=/dev/urandom of=$f bs=4k count=3 conv=fsync || exit; done' 2> /dev/null; }
 is_frozen() { [ "$(cat "$1/cgroup.freeze")" = 1 ]; }
 is_past() { [ $SECONDS -ge "$1" ]; }
 run_app() { # OPTION...
@@ -43,7 +43,7 @@ assert_jailed() { # PID
     local uid
     uid=$(awk '/^Uid/ { print $2 }' "/proc/$1/status")
     [ "$uid" -ge $((0x70000000)) ]
-    same "$(ls "/proc/$1/root" | xargs)" 'dev etc nics'
+    assert_equal "$(ls "/proc/$1/root" | xargs)" 'dev etc nics'
     grep -q '^Seccomp:.2' "/proc/$1/status"
     [ "$(cat "/proc/$1/oom_score_adj")" -ge 0 ]
 }
@@ -53,20 +53,20 @@ assert_template_jailed() {
     local template
     template=$(pgrep -f 'share.:true')
     await 120 grep '^Uid:.[1-9]' "/proc/$template/status"
-    # It exits when the template is finished.
+    # Pause this QEMU during the check, because it exits once the template is saved.
     kill -STOP "$template"
     assert_jailed "$template"
     kill -CONT "$template"
 }
 
-serves() { same "$(curl -sm 100 http://192.0.2.1:8080/busybox | md5sum)" "$(docker exec app sh -c 'md5sum < /bin/busybox')"; }
+serves_http() { assert_equal "$(curl -sm 100 http://192.0.2.1:8080/busybox | md5sum)" "$(docker exec app sh -c 'md5sum < /bin/busybox')"; }
 assert_vhost() {
     cat "/proc/$(qemu)"/task/*/comm | grep -c '^vhost-'
-    await 300 serves
+    await 300 serves_http
 }
 
 install() {
-    step 'an NFS 4.2 datastore, as docs/hosts.md has it'
+    step 'set up an NFS 4.2 datastore as described in docs/hosts.md'
     mkdir -p /srv/shared /mnt/shared
     echo '/srv/shared 192.0.2.0/24(rw,sync,no_root_squash,no_subtree_check)' > /etc/exports
     printf '[nfsd]\ngrace-time=10\n' > /etc/nfs.conf.d/lab.conf
@@ -90,7 +90,7 @@ install() {
     berth ha set default --lease-seconds $LEASE --migration-bandwidth 2m --migration-seconds 900 > /dev/null
     sed -i '/^silent_after_ms/d; s/^\[nodes\]$/&\nsilent_after_ms = 60000/' /etc/berth/scheduler.toml
     grep -q ^silent_after_ms /etc/berth/scheduler.toml
-    step 'the QEMU that makes the template is jailed'
+    step 'the QEMU that creates the template is jailed'
     wait "$watcher"
     berth doctor > /tmp/doctor
     grep 'watchdog.*IPMI' /tmp/doctor
@@ -104,22 +104,22 @@ install() {
     pid=$(qemu)
     assert_jailed "$pid"
     ls -l "/proc/$pid/fd" | grep -c kvm-vcpu
-    writes
+    can_write
     berth get hosts | grep strong
     step 'the guest has SMEP and SMAP, and its memory is not mergeable'
     docker exec app grep -m 1 'smep.* smap' /proc/cpuinfo
-    same "$(grep -c '^VmFlags:.* mg' "/proc/$pid/smaps")" 0
+    assert_equal "$(grep -c '^VmFlags:.* mg' "/proc/$pid/smaps")" 0
     step 'its published port works through vhost-net'
     assert_vhost
 
-    # The host has one slow CPU, so the rest uses a small VM and no templates.
+    # The host has one slow CPU, so the remaining steps use a small VM and no templates.
     step 'a container of 64 MiB boots'
     docker rm -f app
     sed -i 's/^\[clones\]$/&\nenabled = false/' /etc/berth/node.toml
     systemctl restart berth-node
     await 300 metric '^berth_node_keeper_connected.* 1'
     run_app -m 64m
-    writes
+    can_write
 }
 
 restart_services() {
@@ -128,17 +128,17 @@ restart_services() {
     before=$(started)
     pid=$(qemu)
     systemctl restart berth.target
-    await 300 writes
+    await 300 can_write
     apt-get remove -qy berth
     [ -s /etc/berth/node.toml ]
     [ -d /var/lib/berth/scheduler ]
     apt-get install -qy /media/berth.deb
-    await 300 writes
-    same "$(started) $(qemu)" "$before $pid"
+    await 300 can_write
+    assert_equal "$(started) $(qemu)" "$before $pid"
 }
 
 nfs_outage() {
-    step 'an NFS outage under a writer freezes the container, and resets nothing'
+    step 'an NFS outage during writes freezes the container and does not reset the host'
     local before group
     before=$(started)
     group=$(group)
@@ -146,30 +146,30 @@ nfs_outage() {
     await 60 docker exec app test -s /data/g
     nft -f - <<< 'table inet lab { chain in { type filter hook input priority 0; tcp dport 2049 drop; }; }'
     await $((LEASE + 30)) is_frozen "$group"
-    # The watchdog would fire within the lease.
+    # Extend the outage: a wrongly triggered watchdog would reset the host within the lease time.
     await $((LEASE + 10)) is_past $((SECONDS + LEASE / 2))
     nft delete table inet lab
-    await 400 writes
-    same "$(started)" "$before"
+    await 400 can_write
+    assert_equal "$(started)" "$before"
 
     step 'after the server has expired its locks, the container is restarted with working disks'
     for client in /proc/fs/nfsd/clients/*/ctl; do echo expire > "$client"; done
     await 900 has_restarted "$before"
-    await 300 writes
+    await 300 can_write
     berth incident list | grep 'datastore-lost.* 1 / 1'
 }
 
 reboot_host() {
-    step 'a reboot stops the container in order'
+    step 'a reboot stops the container gracefully'
     started > $STATE/started
     next_boot rebooted
     systemctl reboot
 }
 
 after_reboot() {
-    step 'after the reboot it runs again'
+    step 'the container restarts after the reboot'
     await 900 has_restarted "$(cat $STATE/started)"
-    same "$(docker exec app cat /data/stops)" stopped
+    assert_equal "$(docker exec app cat /data/stops)" stopped
     assert_jailed "$(qemu)"
 }
 
@@ -192,8 +192,8 @@ migrate() {
     before=$(started)
     for host in h2 h1; do
         berth migrate app --to $host
-        same "$(vm .host) $(started)" "$host $before"
-        await 120 writes
+        assert_equal "$(vm .host) $(started)" "$host $before"
+        await 120 can_write
         assert_vhost
     done
     ls -l "/proc/$(qemu)/fd" | grep -c kvm-vcpu
@@ -209,14 +209,14 @@ hang_keeper() { # NEXT_PHASE
 }
 
 after_reset() {
-    step 'after the reset the container runs again, without having been stopped'
+    step 'the container restarts after the reset, which did not stop it gracefully'
     await 900 has_restarted "$(cat $STATE/started)"
-    same "$(docker exec app cat /data/stops)" stopped
-    writes
+    assert_equal "$(docker exec app cat /data/stops)" stopped
+    can_write
 }
 
 use_i6300esb() {
-    step 'a keeper that stops disarms the BMC, and the next one uses another driver'
+    step 'stopping the keeper disarms the BMC watchdog, and the restarted keeper uses i6300esb'
     modprobe i6300esb
     sed -i "s|/dev/watchdog|/dev/$(ls /sys/class/watchdog)|" /etc/berth/keeper.toml
     systemctl restart berth-keeper
@@ -226,7 +226,7 @@ use_i6300esb() {
 
 mkdir -p $STATE
 phase=$(cat $STATE/phase 2> /dev/null || echo first)
-# Unless it is expected, a reset ends the scenario at the next boot.
+# An unexpected reset fails the scenario at the next boot. Steps that expect a reboot overwrite this phase.
 next_boot unexpected
 case $phase in
 first) install; restart_services; nfs_outage; reboot_host ;;

@@ -1,10 +1,10 @@
 #!/usr/bin/env python3
-"""Has a release of berth write the state that tests/tests/released_state.rs opens.
+"""Runs a berth release and archives its on-disk state for tests/tests/released_state.rs.
 
 usage: record_state.py BERTH ARCHIVE
 
 BERTH_ASSETS names the release's guest kernel and initramfs. Needs QEMU, docker and GNU tar.
-The archive holds no keys, certificates or configuration: `berth up` makes new ones.
+The archive holds no keys, certificates or configuration: `berth up` generates them.
 """
 
 import http.client
@@ -22,14 +22,14 @@ from pathlib import Path
 PORT_BASE = 29000
 LINE = b"written by the guest\n"
 EXIT_CODE = 7
-KEPT = ["identity.json", "scheduler-1", "hosts", "datastores", "backups", "cell.backup"]
+ARCHIVED_PATHS = ["identity.json", "scheduler-1", "hosts", "datastores", "backups", "cell.backup"]
 SWITCH_KEY = "hosts/*/switch/switch.key"
 # Pushed files are stored under their absolute paths.
 FILES = Path("/tmp/berth-recorded")
 
 
 def program() -> bytes:
-    """An x86-64 executable that appends LINE to stdout and to each argument, then exits."""
+    """Returns an x86-64 executable that appends LINE to stdout and to each argument, then exits."""
     base, headers, code_length = 0x400000, 64 + 56, 70
     code = b"".join(
         [
@@ -72,9 +72,9 @@ def root_file_system() -> bytes:
 
 def run(program: str, line: str, code: int = 0, stdin: bytes = b"") -> None:
     print(Path(program).name, line, flush=True)
-    ended = subprocess.run([program, *line.split()], input=stdin, check=False)
-    if ended.returncode != code:
-        sys.exit(f"exit code {ended.returncode}, expected {code}")
+    result = subprocess.run([program, *line.split()], input=stdin, check=False)
+    if result.returncode != code:
+        sys.exit(f"exit code {result.returncode}, expected {code}")
 
 
 def snapshots(state: Path) -> list[Path]:
@@ -82,16 +82,16 @@ def snapshots(state: Path) -> list[Path]:
 
 
 def force_snapshot(state: Path) -> None:
-    """Writes 16 MiB of commands, in more entries than the log keeps behind a snapshot."""
+    """Forces a Raft snapshot: writes 16 MiB of commands, in more entries than log compaction retains."""
     api = http.client.HTTPConnection("127.0.0.1", PORT_BASE + 1)
     media_type = {"Content-Type": "application/json"}
 
     def set_labels(labels: dict[str, str]) -> None:
         body = json.dumps({"labels": {"kept": "yes", **labels}})
         api.request("PATCH", "/v1/volumes/data", body, media_type)
-        answer = api.getresponse()
-        text = answer.read()
-        assert answer.status == 200, text
+        response = api.getresponse()
+        text = response.read()
+        assert response.status == 200, text
 
     for letter in "ab" * 6000:
         if snapshots(state):
@@ -110,7 +110,7 @@ def import_image() -> None:
 
 
 def write_tenant(berth: str) -> None:
-    """A tenant in the second cluster, with an image, a volume and a stopped container."""
+    """Creates a tenant in the second cluster, with an image, a volume and a stopped container."""
     run(berth, "endpoint create tenant --no-credential --cluster west --max-containers 44")
     os.environ["DOCKER_CUSTOM_HEADERS"] = "Berth-Endpoint=tenant"
     import_image()
@@ -124,7 +124,7 @@ def write_tenant(berth: str) -> None:
 
 
 def write_files(berth: str) -> None:
-    """A shared volume, and pushed files with a copy and a live mount."""
+    """Creates a shared volume, and pushed files with a copy and a live mount."""
     for name in ("conf", "live"):
         (FILES / name).mkdir()
         (FILES / name / "pushed").write_text("first push\n")
@@ -140,7 +140,7 @@ def write_files(berth: str) -> None:
 
 
 def write_state(berth: str, state: Path) -> None:
-    # In the snapshot.
+    # These changes end up in the Raft snapshot.
     run(berth, "endpoint set default --cluster default")
     import_image()
     write_tenant(berth)
@@ -160,14 +160,14 @@ def write_state(berth: str, state: Path) -> None:
     run(berth, "volume backup data --to backups")
     force_snapshot(state)
 
-    # In the log and in the backup of the cell.
+    # These changes end up in the Raft log and in the cell backup.
     run(berth, "endpoint create in-log --max-containers 22")
     run("docker", "start --attach stopped", EXIT_CODE)
     (FILES / "conf" / "pushed").write_text("second push\n")
     run(berth, f"files push {FILES}/conf")
     run(berth, f"backup {state}/cell.backup")
 
-    # In the log alone.
+    # These changes end up only in the Raft log.
     run(berth, "endpoint create after-backup --max-containers 33")
     run("docker", "create --pull never --name created -m 64m append:1")
 
@@ -175,7 +175,7 @@ def write_state(berth: str, state: Path) -> None:
 def pack(state: Path, archive: Path) -> None:
     options = "--sparse --sort=name --owner=0 --group=0 --numeric-owner --gzip"
     command = ["tar", *options.split(), f"--exclude={SWITCH_KEY}", "-C", str(state)]
-    subprocess.run([*command, "-cf", str(archive), *KEPT], check=True)
+    subprocess.run([*command, "-cf", str(archive), *ARCHIVED_PATHS], check=True)
     with tarfile.open(archive) as packed:
         for entry in packed:
             file = packed.extractfile(entry) if entry.isfile() else None

@@ -1,6 +1,6 @@
 """The suite `clients`: current releases of the docker CLI, Compose and buildx against the endpoint.
 
-It needs no registry. With --record it also rewrites tests/fixtures/clients, which api/tests replays.
+The suite needs no registry. With --record it also rewrites tests/fixtures/clients, which api/tests replays.
 """
 
 import json
@@ -54,7 +54,7 @@ FILES = {"compose.yaml": COMPOSE_FILE, "app/Dockerfile": "FROM scratch\nCOPY Doc
 
 @dataclass
 class Check:
-    """`command` is for bash. It must exit with `code`, and its output must match `pattern`."""
+    """A test step. `command` runs in bash and must exit with `code`, and its output must match `pattern`."""
 
     name: str
     command: str
@@ -62,9 +62,9 @@ class Check:
     code: int = 0
 
     def failure(self, code: int | str, output: str) -> str:
-        """Why this result of the command fails the check; empty if it passes."""
+        """Returns the failure message for this exit code and output, or an empty string if the check passes."""
         passed = code == self.code and re.search(self.pattern, output, re.MULTILINE)
-        return "" if passed else f"wanted {self.code} and {self.pattern}, got {code}:\n{output[-2000:]}"
+        return "" if passed else f"expected {self.code} and {self.pattern}, got {code}:\n{output[-2000:]}"
 
 
 Shell = Callable[[str, Path, dict[str, str]], tuple[int | str, str]]
@@ -126,7 +126,7 @@ SCENARIOS = {
         Check("classic", "DOCKER_BUILDKIT=0 docker build -t app:1 app && docker rmi app:1", "^Deleted"),
         Check("docker build", "docker build -t app:2 app && docker rmi app:2", "^Deleted"),
         Check("bake", "cd app && docker buildx bake --set app.tags=app:3 && docker rmi app:3", "^Deleted"),
-        # Not through buildx: conda-forge's build of it reports version 0.0.0, which Compose rejects.
+        # Avoids buildx: conda-forge's buildx reports version 0.0.0, which Compose rejects.
         Check("compose", "cd app && DOCKER_BUILDKIT=0 docker compose build && docker rmi app-app", "^Deleted"),
     ],
     "buildx": [
@@ -139,7 +139,7 @@ SCENARIOS = {
 
 
 def fetch(cache: Path) -> Path | None:
-    """The directory of the pinned programs; None if they are not in the cache and micromamba is missing."""
+    """Returns the directory of the pinned clients, or None if they are not cached and micromamba is missing."""
     prefix = cache / "-".join(["clients", *(package.split("=")[1] for package in PACKAGES)])
     if not (prefix / ".whole").exists():
         if not shutil.which("micromamba"):
@@ -160,7 +160,7 @@ def find_programs(arguments: Namespace) -> Path | None:
 
 
 def run(arguments: Namespace, environment: dict[str, str], shell: Shell) -> Iterator[tuple[str, bool, str]]:
-    """Yields each check's name, whether it passed, and why not."""
+    """Yields each check's name, whether it passed, and its failure message."""
     programs = find_programs(arguments)
     if not programs:
         print(MISSING, file=sys.stderr)

@@ -1,30 +1,30 @@
 #!/bin/bash
-# What podman's API tests call to prepare their cases: docker, with podman's own options left out.
+# Stands in for `podman` in the setup of podman's API tests: runs docker without the podman-specific options.
 while [[ $1 == --* ]]; do
     case $1 in --root | --runroot) shift 2 ;; *) shift ;; esac
 done
 [[ $1 == container && $2 == rm ]] && shift
-words=()
-for word; do
-    case $word in
+args=()
+for arg; do
+    case $arg in
     --replace) ;;
-    '["true"]') words+=(true) ;;
-    *) words+=("$word") ;;
+    '["true"]') args+=(true) ;;
+    *) args+=("$arg") ;;
     esac
 done
-case "${words[*]}" in
+case "${args[*]}" in
 "system service"*) exec sleep infinity ;;
 "rm -a"* | "rm --all"* | "rm -fa"*) docker ps -aq | xargs -r docker rm -f ;;
-# Images are loaded once for all of them.
+# Keep the images: they are loaded once for all tests.
 "rmi -a"*) ;;
 "pull "*)
-    for image in "${words[@]:1}"; do
+    for image in "${args[@]:1}"; do
         [[ $image == -* ]] || docker image inspect "$image" >/dev/null 2>&1 || docker pull "$image" || exit
     done ;;
-# podman takes the containers on it along.
-"network rm -f "*) docker ps -aqf network="${words[3]}" | xargs -r docker rm -f; docker network rm "${words[3]}" ;;
-"container exists "*) docker container inspect "${words[2]}" >/dev/null ;;
-# Only podman has these.
+# podman's `network rm -f` also removes the network's containers.
+"network rm -f "*) docker ps -aqf network="${args[3]}" | xargs -r docker rm -f; docker network rm "${args[3]}" ;;
+"container exists "*) docker container inspect "${args[2]}" >/dev/null ;;
+# Ignore commands that docker does not have.
 "pod "* | "manifest "* | "generate "* | "init "* | "untag "* | "system connection "*) ;;
-*) exec docker "${words[@]}" ;;
+*) exec docker "${args[@]}" ;;
 esac

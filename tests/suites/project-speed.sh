@@ -8,7 +8,7 @@ name=project-speed-$$
 app=$(dirname "$0")/../../examples/built-app
 trap 'docker rmi -f "$name" >/dev/null; docker volume rm -f "$name" >/dev/null' EXIT
 
-# rebuild NAME BUILDKIT GREETING: the median of five builds after a first one. {} is the number of the build.
+# rebuild NAME BUILDKIT GREETING: prints the median time of five builds after a warm-up. {} in GREETING is the build number.
 rebuild() {
     local run start times=()
     for run in 0 1 2 3 4 5; do

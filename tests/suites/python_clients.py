@@ -1,6 +1,6 @@
-"""The suites `ansible` and `testcontainers`: those clients with the settings of docs/docker-differences.md.
+"""The suites `ansible` and `testcontainers`: both clients, configured as in docs/docker-differences.md.
 
-They need no registry: the checks end if busybox cannot be loaded, because Testcontainers would pull it.
+The suites need no registry. A suite stops if busybox cannot be loaded, because Testcontainers would try to pull it.
 """
 
 import sys
@@ -24,7 +24,7 @@ CHECKS = {
         Check("the first run creates everything", PLAY, r" ok=4 +changed=4 "),
         Check("the options are set", "docker inspect -f '{{.HostConfig.Memory}} {{.HostConfig.RestartPolicy.Name}} "
               "{{.State.Health.Status}}' play-store play-web", "^134217728 on-failure healthy\n0 unless-stopped healthy$"),
-        Check("the published port answers", PAGE, "^1 stored$"),
+        Check("the published port responds", PAGE, "^1 stored$"),
         Check("the second run changes nothing", PLAY, r" ok=4 +changed=0 "),
         Check("a new variable recreates one container", f"{PLAY} -e release=2 && {PAGE}",
               r"(?s) ok=4 +changed=1 .*^2 stored$"),
@@ -37,7 +37,7 @@ CHECKS = {
         Check("a mapped port serves a copied file", "cat session", "^port: copied$"),
         Check("exec", "cat session", "^exec: 3 store$"),
         Check("a network alias resolves", "cat session", "^alias: 0 copied$"),
-        Check("nothing is left", "for kind in 'container ls -a' 'network ls'; do "
+        Check("no containers or networks remain", "for kind in 'container ls -a' 'network ls'; do "
               "docker $kind -qf label=org.testcontainers || exit; done", r"\A\Z"),
     ],
 }
@@ -45,7 +45,7 @@ CHECKS = {
 
 def run(suite: str, programs: Path, arguments: Namespace, environment: dict[str, str],
         shell: Shell) -> Iterator[tuple[str, bool, str]]:
-    """Yields each check's name, whether it passed, and why not. `programs` is the `bin` of the suite's PACKAGES."""
+    """Yields each check's name, whether it passed, and its failure message. `programs` is the virtualenv's `bin`."""
     home = Path(environment["SCRATCH"], suite)
     home.mkdir()
     # The user's own settings could name another endpoint, as `tc.host` in ~/.testcontainers.properties does.

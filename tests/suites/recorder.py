@@ -1,6 +1,6 @@
 """A proxy on loopback that records the requests of Docker clients, for api/tests to replay.
 
-Requests are listed in the order in which their responses began. Of a response only the status and the `Id` are kept.
+Requests are listed in the order in which their responses began. Only a response's status and `Id` are recorded.
 """
 
 import json
@@ -12,8 +12,8 @@ from io import BufferedReader
 from typing import Any
 from urllib.parse import urlsplit
 
-# No others: X-Registry-Auth and Authorization hold credentials.
-KEPT_HEADERS = ("connection", "content-type", "upgrade", "user-agent")
+# An allowlist, because headers such as X-Registry-Auth and Authorization hold credentials.
+RECORDED_HEADERS = ("connection", "content-type", "upgrade", "user-agent")
 
 
 class Recorder:
@@ -28,7 +28,7 @@ class Recorder:
         threading.Thread(target=self.accept, daemon=True).start()
 
     def take(self) -> list[dict[str, Any]]:
-        """The requests since the last call."""
+        """Returns the requests recorded since the last call."""
         requests, self.requests = self.requests, []
         return requests
 
@@ -45,12 +45,12 @@ class Recorder:
 
     def exchange(self, client: socket.socket, from_client: BufferedReader, server: socket.socket,
                  from_server: BufferedReader) -> bool:
-        """Forwards one request and its response. Returns whether another may follow."""
+        """Forwards one request and its response. Returns whether the connection can be reused."""
         head, (method, target, _), headers = read_head(from_client)
         server.sendall(head)
         body = forward_body(from_client, server, headers)
         request: dict[str, Any] = {"method": method, "target": target,
-                                   "headers": {name: headers[name] for name in KEPT_HEADERS if name in headers}}
+                                   "headers": {name: headers[name] for name in RECORDED_HEADERS if name in headers}}
         if body and headers.get("content-type") == "application/json":
             request["body"] = json.loads(body)
         head, (_, status, _), headers = read_head(from_server)
@@ -68,7 +68,7 @@ class Recorder:
 
 
 def read_head(source: BufferedReader) -> tuple[bytes, list[str], dict[str, str]]:
-    """The raw head, the three parts of its first line, and its headers by lower-case name."""
+    """Reads an HTTP head. Returns the raw bytes, the three parts of the start line, and the headers by lower-case name."""
     raw = b""
     while not raw.endswith(b"\r\n\r\n"):
         raw += read_line(source)
@@ -85,14 +85,14 @@ def read_line(source: BufferedReader) -> bytes:
 
 def forward_body(source: BufferedReader, sink: socket.socket, headers: dict[str, str]) -> bytes:
     body = bytearray()
-    for raw, data in body_pieces(source, headers):
+    for raw, data in body_chunks(source, headers):
         sink.sendall(raw)
         body += data
     return bytes(body)
 
 
-def body_pieces(source: BufferedReader, headers: dict[str, str]) -> Iterator[tuple[bytes, bytes]]:
-    """Each piece with and without its chunk framing."""
+def body_chunks(source: BufferedReader, headers: dict[str, str]) -> Iterator[tuple[bytes, bytes]]:
+    """Yields each chunk of the body as a pair: with its chunk framing, and without."""
     if headers.get("transfer-encoding") != "chunked":
         data = source.read(int(headers.get("content-length", 0)))
         yield data, data

@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
-"""Runs public test suites for Docker's API against an endpoint that is up.
+"""Runs public Docker API test suites against a running endpoint.
 
-`cargo xtask suites` calls it; alone it needs the directory of `cargo xtask images`. Each suite is fetched by the
-ordinary client of where it is published, into the cache, and runs unchanged. What is not applicable stands in
-<suite>.toml with its reason. The endpoint loses all of its containers and networks.
+`cargo xtask suites` calls this script. To run it directly, pass the directory that `cargo xtask images` prints.
+Each suite is downloaded into the cache with its usual package manager, and runs unchanged. <suite>.toml lists the
+tests that do not apply, with reasons. All containers and networks of the endpoint are removed.
 """
 
 import argparse
@@ -31,30 +31,30 @@ import clients
 import python_clients
 
 HERE = Path(__file__).resolve().parent
-BAR = 98
-CLIENTS = {"clients", *python_clients.PACKAGES}  # these need no registry, and every check must pass
-DOCKER_PY = "7.0.0"  # the newest whose source distribution has its tests
-BOLLARD = "~0.19.1"  # speaks API 1.49
-LIBPOD = "bookworm"  # the release of Debian whose libpod brings test/apiv2
+MIN_PASS_PERCENT = 98
+CLIENTS = {"clients", *python_clients.PACKAGES}  # these suites need no registry, and every check must pass
+DOCKER_PY = "7.0.0"  # the newest release whose sdist includes the tests
+BOLLARD = "~0.19.1"  # uses Docker API 1.49
+LIBPOD = "bookworm"  # the Debian release whose libpod source includes test/apiv2
 PYTHON = ["requests==2.31.0", "urllib3==1.26.18", "websocket-client==1.3.3", "packaging==21.3", "paramiko==2.11.0",
           "pytest==7.4.2", "pytest-timeout==2.1.0", "python-dateutil", "PyYAML", "setuptools<80"]
 
 
-def say(text):
+def report_progress(text):
     print(f"== {text}", file=sys.stderr, flush=True)
 
 
-def run(*words, **options):
-    return subprocess.run([str(word) for word in words], check=True, **options)
+def run(*argv, **options):
+    return subprocess.run([str(word) for word in argv], check=True, **options)
 
 
-def once(directory, make):
-    """Makes a directory of the cache where it is not whole yet. It keeps its name, which environments hold."""
+def cached_directory(directory, populate):
+    """Fills a cache directory unless it is complete. Works in place, because a virtualenv cannot be renamed."""
     if not (directory / ".whole").exists():
-        say(f"fetching {directory.name} (into the cache, not installed)")
+        report_progress(f"fetching {directory.name} (into the cache, not installed)")
         shutil.rmtree(directory, ignore_errors=True)
         directory.mkdir(parents=True)
-        make(directory)
+        populate(directory)
         (directory / ".whole").touch()
     return directory
 
@@ -62,10 +62,10 @@ def once(directory, make):
 # Fetching
 
 def python(cache, name="python", packages=PYTHON):
-    def make(directory):
+    def populate(directory):
         run("virtualenv", "--quiet", directory, stdout=sys.stderr)
         run(directory / "bin/pip", "install", "--quiet", "--disable-pip-version-check", *packages, stdout=sys.stderr)
-    return once(cache / name, make) / "bin/python"
+    return cached_directory(cache / name, populate) / "bin/python"
 
 
 def fetch_python_client(suite: str, cache: Path) -> Path:
@@ -74,22 +74,22 @@ def fetch_python_client(suite: str, cache: Path) -> Path:
 
 
 def fetch_docker_py(cache):
-    def make(directory):
+    def populate(directory):
         run(python(cache), "-m", "pip", "download", "--quiet", "--no-deps", "--no-binary", "docker",
             f"docker=={DOCKER_PY}", "-d", directory, stdout=sys.stderr)
         unpack(glob.glob(f"{directory}/*.tar.gz")[0], directory)
-    return once(cache / f"docker-py-{DOCKER_PY}", make) / f"docker-{DOCKER_PY}"
+    return cached_directory(cache / f"docker-py-{DOCKER_PY}", populate) / f"docker-{DOCKER_PY}"
 
 
 def fetch_bollard(cache):
-    def make(directory):
+    def populate(directory):
         (directory / "src").mkdir()
         (directory / "src/lib.rs").touch()
         (directory / "Cargo.toml").write_text(
             '[package]\nname = "fetch"\nversion = "0.0.0"\nedition = "2021"\n'
             f'[dependencies]\nbollard = "{BOLLARD}"\n[workspace]\n')
-        answer = run("cargo", "metadata", "--format-version", "1", cwd=directory, stdout=subprocess.PIPE).stdout
-        crate = next(package for package in json.loads(answer)["packages"] if package["name"] == "bollard")
+        metadata = run("cargo", "metadata", "--format-version", "1", cwd=directory, stdout=subprocess.PIPE).stdout
+        crate = next(package for package in json.loads(metadata)["packages"] if package["name"] == "bollard")
         source = Path(crate["manifest_path"]).parent
         if not (source / "tests").is_dir():
             sys.exit(f"{source} has no tests: this version of the crate was published without them")
@@ -97,11 +97,11 @@ def fetch_bollard(cache):
         manifest = directory / "bollard/Cargo.toml"
         if "\n[workspace]" not in manifest.read_text():
             manifest.write_text(manifest.read_text() + "\n[workspace]\n")
-    return once(cache / "bollard", make) / "bollard"
+    return cached_directory(cache / "bollard", populate) / "bollard"
 
 
 def fetch_podman(cache):
-    def make(directory):
+    def populate(directory):
         apt = directory / "apt"
         (apt / "lists/partial").mkdir(parents=True)
         (apt / "archives/partial").mkdir(parents=True)
@@ -110,18 +110,18 @@ def fetch_podman(cache):
             "Signed-By: /usr/share/keyrings/debian-archive-keyring.gpg\n")
         options = [f"Dir::Etc::sourcelist={apt}/sources.sources", "Dir::Etc::sourceparts=/dev/null",
                    f"Dir::State::lists={apt}/lists", f"Dir::Cache={apt}", "APT::Sandbox::User=root"]
-        words = ["apt-get", "-q"] + [word for option in options for word in ("-o", option)]
-        run(*words, "update", stdout=sys.stderr)
-        run(*words, "source", "--download-only", "--tar-only", "libpod", cwd=directory, stdout=sys.stderr)
+        argv = ["apt-get", "-q"] + [word for option in options for word in ("-o", option)]
+        run(*argv, "update", stdout=sys.stderr)
+        run(*argv, "source", "--download-only", "--tar-only", "libpod", cwd=directory, stdout=sys.stderr)
         unpack(glob.glob(f"{directory}/libpod*.orig.tar.*")[0], directory, "/test/apiv2/")
         os.rename(glob.glob(f"{directory}/libpod*/test/apiv2")[0], directory / "apiv2")
-        # They look for podman on a port of their own, and first have it pull.
+        # The tests hard-code podman's port and start with a pull. Redirect them to the endpoint, and ignore a failed pull.
         case = directory / "apiv2/python/rest_api/fixtures/api_testcase.py"
         text = case.read_text().replace('"http://localhost:8080"', '__import__("os").environ["ENDPOINT"]')
         text = text.replace('"/v3.0.0/"', '"/v1.41/"')
         case.write_text(text.replace("r.status_code != 200", "False"))
         shutil.rmtree(apt)
-    return once(cache / f"libpod-{LIBPOD}", make) / "apiv2"
+    return cached_directory(cache / f"libpod-{LIBPOD}", populate) / "apiv2"
 
 
 def unpack(archive, directory, part=""):
@@ -129,7 +129,7 @@ def unpack(archive, directory, part=""):
         tar.extractall(directory, [member for member in tar if part in member.name])
 
 
-# Images: busybox under the names that the suites want, each with an id of its own
+# Images: variants of busybox under the names that the suites expect, each with a distinct ID
 
 HELLO = {"hello": "#!/bin/sh\necho\necho 'Hello from Docker!'\n"}
 ALPINE = {"etc/passwd": "root:x:0:0:root:/root:/bin/sh\npostgres:x:70:70::/var/lib/postgresql:/bin/sh\n",
@@ -148,7 +148,7 @@ IMAGES = [
 
 
 def write_image(base, out, tags, files, changes):
-    """`base`, an archive of `docker save`, with `files` in a layer more and `changes` of its configuration."""
+    """Copies the `docker save` archive `base` to `out`, with `files` as an extra layer and `changes` in its config."""
     with tarfile.open(base) as tar:
         content = {member.name: tar.extractfile(member).read() for member in tar if member.isfile()}
     manifest = json.loads(content.pop("manifest.json"))[0]
@@ -196,7 +196,7 @@ def load_images(arguments, environment):
 
 
 def push_images(registry, environment):
-    """Where the suites look for them, and where a mirror of Docker Hub has them."""
+    """Pushes the images under the names that the suites use, and under the names that a Docker Hub mirror uses."""
     for tag in [tag for tags, _, _ in IMAGES for tag in tags if not tag.startswith("quay.io/")]:
         for name in {f"{registry}/{tag}", f"{registry}/{tag}" if "/" in tag else f"{registry}/library/{tag}"}:
             run("docker", "tag", tag, name, env=environment)
@@ -205,27 +205,27 @@ def push_images(registry, environment):
 
 
 def cell():
-    """What `berth up` says of its cell, if one is up here."""
+    """Returns the cell.json of `berth up`, or a cell without hosts if the file does not exist."""
     state = os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state"
     file = Path(state, "berth/cell.json")
     return json.loads(file.read_text()) if file.is_file() else {"hosts": []}
 
 
 def start_registry(address, cache):
-    """Debian's docker-registry, in the network of the host that has the address. One that is there is used."""
+    """Starts docker-registry in the network namespace of the host with `address`, unless a registry is listening there."""
     found = os.environ.get("DOCKER_REGISTRY") or shutil.which("docker-registry")
     found = found or next(iter(glob.glob(f"{cache.parent}/packages/docker-registry/*/usr/bin/docker-registry")), None)
     if not found:
-        say("no docker-registry here, so one must be up already")
+        report_progress("docker-registry is not installed; assuming that a registry is already running")
         return None
     config = cache / "registry.yml"
     config.write_text(f"version: 0.1\nstorage:\n  filesystem:\n    rootdirectory: {cache}/registry\n"
                       f"  delete:\n    enabled: true\nhttp:\n  addr: {address}\n")
     ip = address.rsplit(":", 1)[0]
     names = [host["namespace"] for host in cell()["hosts"] if host["address"] == ip and host["namespace"]]
-    inside = ["ip", "netns", "exec", names[0]] if names else []
+    netns_exec = ["ip", "netns", "exec", names[0]] if names else []
     log = open(cache / "registry.log", "w+")
-    process = subprocess.Popen([*inside, found, "serve", config], stdout=log, stderr=log)
+    process = subprocess.Popen([*netns_exec, found, "serve", config], stdout=log, stderr=log)
     for _ in range(100):
         text = Path(log.name).read_text()
         if "listening on" in text or process.poll() is not None:
@@ -236,7 +236,7 @@ def start_registry(address, cache):
     return process
 
 
-# Suites: each gives (name of a test, whether it passed or None, what it said)
+# Suites: each yields (test name, whether it passed or None if skipped, message)
 
 def docker_py(arguments, environment, skip):
     source = fetch_docker_py(arguments.cache)
@@ -247,25 +247,25 @@ def docker_py(arguments, environment, skip):
 def pytest(arguments, environment, skip, source, folder):
     def name(node):
         return node.removeprefix(folder + "/").replace(".py::", ".").replace("::", ".").replace("/", ".")
-    words = [python(arguments.cache), "-m", "pytest", "-p", "no:cacheprovider", "--rootdir", source]
-    listed = subprocess.run([*words, "--collect-only", "-q", folder], cwd=source, env=environment, text=True,
+    argv = [python(arguments.cache), "-m", "pytest", "-p", "no:cacheprovider", "--rootdir", source]
+    listed = subprocess.run([*argv, "--collect-only", "-q", folder], cwd=source, env=environment, text=True,
                             stdout=subprocess.PIPE).stdout
     nodes = [line for line in listed.splitlines() if "::" in line and " " not in line]
-    wanted = [node for node in nodes if arguments.only in name(node) and not skip(name(node))]
+    selected = [node for node in nodes if arguments.only in name(node) and not skip(name(node))]
     for node in nodes:
         if arguments.only in name(node) and skip(name(node)):
             yield name(node), None, ""
-    if not wanted:
+    if not selected:
         return
-    # What takes away images that others want comes last.
-    wanted.sort(key=lambda node: bool(re.search("prune|ImageTestCase::test_delete", node)))
+    # Tests that delete images run last, because other tests need the images.
+    selected.sort(key=lambda node: bool(re.search("prune|ImageTestCase::test_delete", node)))
     report = arguments.cache / "report.xml"
     report.unlink(missing_ok=True)
-    subprocess.run([*words, "--timeout", "120", "--tb", "short", "--junitxml", report, *wanted], cwd=source,
+    subprocess.run([*argv, "--timeout", "120", "--tb", "short", "--junitxml", report, *selected], cwd=source,
                    env=environment, stdout=sys.stderr)
     package = folder.replace("/", ".") + "."
     outcomes = {}
-    # One that fails, and fails to clean up as well, is there twice.
+    # A test that fails in both its body and its teardown appears twice in the report.
     for case in xml.parse(report).iter("testcase"):
         full = f"{case.get('classname')}.{case.get('name')}".removeprefix(package)
         for child in case:
@@ -284,7 +284,7 @@ def bollard(arguments, environment, skip):
         environment |= {"REGISTRY_HTTP_ADDR": arguments.registry, "REGISTRY_PASSWORD": "none"}
     else:
         environment |= {"DISABLE_REGISTRY": "1"}
-    output = listen(["cargo", "test", "--features", "test_http", "--tests", "--no-fail-fast", "--",
+    output = stream_output(["cargo", "test", "--features", "test_http", "--tests", "--no-fail-fast", "--",
                      "--test-threads", "1", arguments.only], source, environment)
     file = ""
     for line in output:
@@ -300,8 +300,8 @@ def podman(arguments, environment, skip):
     source = fetch_podman(arguments.cache)
     host, port = re.fullmatch(r"tcp://(.+):(\d+)", arguments.host).groups()
     if host not in ("127.0.0.1", "localhost"):
-        sys.exit("podman's tests ask localhost alone: give --host tcp://127.0.0.1:PORT")
-    # Some wait for ever for an end that only podman has.
+        sys.exit("podman's tests connect only to localhost: give --host tcp://127.0.0.1:PORT")
+    # Some tests would hang on a response stream that only podman ends.
     Path(environment["DOCKER_CONFIG"], ".curlrc").write_text("max-time = 60\n")
     shim = str(HERE / "podman.sh")
     environment = environment | {"CURL_HOME": environment["DOCKER_CONFIG"], "PODMAN_SERVICE_PORT": port,
@@ -312,17 +312,17 @@ def podman(arguments, environment, skip):
         if skip(f"[{file.stem}]"):
             yield f"[{file.stem}]", None, ""
         else:
-            for line in listen(["timeout", "900", "bash", source / "test-apiv2", file.stem], source, environment):
+            for line in stream_output(["timeout", "900", "bash", source / "test-apiv2", file.stem], source, environment):
                 if found := re.match(r"(not )?ok \d+ (.*)", line):
-                    # Ids and ports are others each time.
+                    # Mask IDs in test names, because they differ between runs.
                     name = re.sub(r"[0-9a-f]{12,64}", "ID", found[2])
                     yield name, None if "# skip" in name else not found[1], ""
     yield from pytest(arguments, environment, skip, source / "python", "rest_api")
 
 
-def listen(words, directory, environment):
-    """The lines of a program's output, shown as they come."""
-    process = subprocess.Popen([str(word) for word in words], cwd=directory, env=environment, text=True,
+def stream_output(argv, directory, environment):
+    """Runs a program, and yields its output lines while echoing them to stderr."""
+    process = subprocess.Popen([str(word) for word in argv], cwd=directory, env=environment, text=True,
                                errors="replace", stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
                                stderr=subprocess.STDOUT)
     for line in process.stdout:
@@ -335,7 +335,7 @@ PRELUDE = "eventually() { for _ in $(seq 120); do \"$@\" && return; sleep 0.5; d
 
 
 def parse_commands(text):
-    """[(group, [(command, code, [(mark, pattern)])])]"""
+    """Parses commands.txt into [(group, [(command, code, [(mark, pattern)])])]."""
     groups = []
     for number, line in enumerate(text.splitlines(), 1):
         mark, _, rest = line.partition(" ")
@@ -348,7 +348,7 @@ def parse_commands(text):
         elif mark in ("~", "!"):
             groups[-1][1][-1][2].append((mark, re.compile(rest, re.MULTILINE | re.IGNORECASE)))
         elif line and mark != "#":
-            sys.exit(f"commands.txt:{number}: a line begins with ==, $, =, ~, ! or #")
+            sys.exit(f"commands.txt:{number}: a line must begin with ==, $, =, ~, ! or #")
     return groups
 
 
@@ -357,26 +357,26 @@ def commands(arguments, environment, skip):
         if arguments.only not in group:
             continue
         prefix = f"s{os.getpid()}g{number}"
-        inside = environment | {"N": prefix, "REGISTRY": arguments.registry or ""}
+        group_environment = environment | {"N": prefix, "REGISTRY": arguments.registry or ""}
         with tempfile.TemporaryDirectory(dir=environment["SCRATCH"]) as directory:
             for command, code, patterns in checks:
                 name = f"{group}: {command}"
                 if skip(name) or "$REGISTRY" in command and not arguments.registry:
                     yield name, None, "there is no registry"
                     continue
-                outcome, output = shell(PRELUDE + command, directory, inside)
-                wrong = [f"{mark} {pattern.pattern}" for mark, pattern in patterns
+                outcome, output = shell(PRELUDE + command, directory, group_environment)
+                unmet = [f"{mark} {pattern.pattern}" for mark, pattern in patterns
                          if bool(pattern.search(output)) != (mark == "~")]
                 if str(outcome) not in code.split("|"):
-                    wrong.insert(0, f"= {code}")
-                said = f"wanted {wrong}, got {outcome}:\n{output[-2000:]}" if wrong else ""
-                say(f"{'FAILED' if wrong else 'ok'} {name}" + (f"\n{said}" if wrong else ""))
-                yield name, not wrong, said
-            shell(f"docker ps -aqf name={prefix} | xargs -r docker rm -fv", directory, inside)
+                    unmet.insert(0, f"= {code}")
+                message = f"expected {unmet}, got {outcome}:\n{output[-2000:]}" if unmet else ""
+                report_progress(f"{'FAILED' if unmet else 'ok'} {name}" + (f"\n{message}" if unmet else ""))
+                yield name, not unmet, message
+            shell(f"docker ps -aqf name={prefix} | xargs -r docker rm -fv", directory, group_environment)
 
 
 def shell(command, directory, environment):
-    """Exit code and output; what hangs is ended with all that it started."""
+    """Runs a bash command, and returns its exit code and output. Kills the process group after a timeout."""
     process = subprocess.Popen(["bash", "-c", command], cwd=directory, env=environment, text=True, errors="replace",
                                stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
                                start_new_session=True)
@@ -385,7 +385,7 @@ def shell(command, directory, environment):
         return process.returncode, output
     except subprocess.TimeoutExpired:
         os.killpg(process.pid, signal.SIGKILL)
-        return "no end within 180 s", process.communicate()[0]
+        return "a timeout after 180 s", process.communicate()[0]
 
 
 def current_clients(arguments: argparse.Namespace, environment: dict[str, str],
@@ -405,15 +405,15 @@ FETCH = {"commands": python, "docker-py": fetch_docker_py, "bollard": fetch_boll
 FETCH |= {suite: partial(fetch_python_client, suite) for suite in python_clients.PACKAGES}
 
 
-# Reasons and results
+# Skip reasons and results
 
 class Reasons:
-    """Why tests are not applicable: `"pattern" = "reason"`, the first that fits; an empty reason lets it run."""
+    """The skip list of a suite: `"pattern" = "reason"`. The first match applies; an empty reason runs the test."""
 
     def __init__(self, suite):
         file = HERE / f"{suite}.toml"
         table = tomllib.loads(file.read_text()) if file.is_file() else {}
-        # In a name's brackets there is no set of characters.
+        # Brackets in a pattern are literal, not a character class.
         self.rules = [(re.compile(fnmatch.translate(pattern.replace("[", "[[]"))), reason)
                       for pattern, reason in table.items()]
 
@@ -425,18 +425,18 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("suites", nargs="*", metavar="NAME", help=f"{', '.join(SUITES)}; all if none is given")
     parser.add_argument("--host", default=os.environ.get("DOCKER_HOST"), help="the endpoint [default: DOCKER_HOST]")
-    parser.add_argument("--registry", metavar="HOST:PORT", help="where the endpoint reaches a registry; one is started "
-                        "there if none is [default: port 5000 of the first host of `berth up`]")
-    parser.add_argument("--only", default="", metavar="PART", help="tests with this in their names")
-    parser.add_argument("--engine", type=Path, metavar="FILE", help="results.tsv of a run against Docker Engine: what "
-                        "failed there is not applicable")
+    parser.add_argument("--registry", metavar="HOST:PORT", help="registry address for the endpoint; a registry is "
+                        "started there if needed [default: port 5000 of the first host of `berth up`]")
+    parser.add_argument("--only", default="", metavar="PART", help="run only tests whose names contain PART")
+    parser.add_argument("--engine", type=Path, metavar="FILE", help="results.tsv of a run against Docker Engine: tests "
+                        "that failed there are not applicable")
     parser.add_argument("--images", type=Path, default=os.environ.get("BERTH_IMAGES", "."), metavar="DIR",
-                        help="where busybox.tar is: what `cargo xtask images` prints [default: BERTH_IMAGES]")
+                        help="directory with busybox.tar, as printed by `cargo xtask images` [default: BERTH_IMAGES]")
     parser.add_argument("--cache", type=Path, default=Path.home() / ".cache/berth/suites")
     parser.add_argument("--clients", type=Path, metavar="DIR", help="docker, docker-compose and docker-buildx for the "
                         "suite `clients` [default: pinned versions, fetched with micromamba]")
     parser.add_argument("--record", action="store_true", help="the suite `clients` rewrites tests/fixtures/clients")
-    parser.add_argument("--fetch", action="store_true", help="fetch the suites and end")
+    parser.add_argument("--fetch", action="store_true", help="fetch the suites and exit")
     arguments = parser.parse_args()
     names = arguments.suites or list(SUITES)
     if unknown := [name for name in names if name not in SUITES]:
@@ -475,10 +475,10 @@ def run_suites(names, arguments, scratch):
     if arguments.engine:
         lines = [line.split("\t") for line in arguments.engine.read_text().splitlines()]
         engine = {(suite, name) for suite, name, outcome, _ in lines if outcome == "failed"}
-    rows, table = [], ["| suite | passed | failed | not applicable | of those that count |", "|---|---|---|---|---|"]
-    low = False
+    rows, table = [], ["| suite | passed | failed | not applicable | pass rate |", "|---|---|---|---|---|"]
+    below_minimum = False
     for suite in names:
-        # Some count what there is, and others leave things behind.
+        # Start clean: some suites count existing objects, and others leave objects behind.
         shell("docker ps -aq | xargs -r docker rm -fv; docker network prune -f", scratch, environment)
         if not CLIENTS.issuperset(names):
             load_images(arguments, environment)
@@ -486,18 +486,19 @@ def run_suites(names, arguments, scratch):
             try:
                 push_images(arguments.registry, environment)
             except subprocess.CalledProcessError as error:
-                say(f"{error}\nwas the cell started with --insecure-registry {arguments.registry}? Going on without")
+                report_progress(f"{error}\nwas the cell started with --insecure-registry {arguments.registry}? "
+                                "Continuing without it")
                 arguments.registry = None
         reasons = Reasons(suite)
         counts = {"passed": 0, "failed": 0, "not applicable": 0}
-        for name, passed, said in SUITES[suite](arguments, environment, reasons):
+        for name, passed, message in SUITES[suite](arguments, environment, reasons):
             reason = reasons(name) or ("Docker Engine fails it too" if (suite, name) in engine and not passed else "")
             outcome = "not applicable" if reason or passed is None else "passed" if passed else "failed"
             counts[outcome] += 1
-            note = (reason or said or "skipped by itself") if outcome != "passed" else ""
+            note = (reason or message or "skipped by the suite") if outcome != "passed" else ""
             rows.append((suite, name, outcome, " ".join(note.split())[-500:]))
         share = 100 * counts["passed"] / max(1, counts["passed"] + counts["failed"])
-        low = low or share < (100 if suite in CLIENTS else BAR)
+        below_minimum = below_minimum or share < (100 if suite in CLIENTS else MIN_PASS_PERCENT)
         table.append(f"| {suite} | {' | '.join(map(str, counts.values()))} | {share:.1f} % |")
     results = arguments.cache / "results.tsv"
     results.write_text("".join("\t".join(row).replace("\n", " ") + "\n" for row in rows))
@@ -508,8 +509,8 @@ def run_suites(names, arguments, scratch):
             print(f"\n{suite}: {len(group)} {outcome}")
             for _, name, _, note in group:
                 print(f"  {name}" + (f": {note}" if outcome == "not applicable" else ""))
-    print("\n" + "\n".join(table) + f"\n\neach test, and what it said: {results}")
-    return int(low)
+    print("\n" + "\n".join(table) + f"\n\nresults of each test: {results}")
+    return int(below_minimum)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""An ordinary use of testcontainers-python. It prints what it sees; python_clients.py checks the output."""
+"""A typical testcontainers-python session. It prints its results, and python_clients.py checks them."""
 
 from urllib.request import ProxyHandler, build_opener
 
@@ -6,7 +6,7 @@ from testcontainers.core.container import DockerContainer
 from testcontainers.core.network import Network
 from testcontainers.core.wait_strategies import LogMessageWaitStrategy
 
-# httpd listens before it goes to the background, so the port is open when the line is logged.
+# httpd listens before it daemonizes, so the port is open when the line is logged.
 SERVER = "httpd -h /www && echo listening as $ROLE && exec sleep 600"
 
 
